@@ -21,6 +21,7 @@ mod durable;
 mod framing;
 pub mod memory;
 mod messages;
+mod nested;
 mod placement;
 mod postgres;
 mod regex;
@@ -96,6 +97,7 @@ targets! {
     "lines of text, in any chunks": codecs::lines, line_seeds;
     "lines of JSON, in any chunks": codecs::ndjson, ndjson_seeds;
     "messages with many records, filters and dates": messages::messages, seeds;
+    "a message with nested arrays and objects": nested::nested, seeds;
     "resume positions": codecs::position, position_seeds;
     "times with an epoch or in any format": times::times, seeds;
     "frames in any charset and any chunks": framing::framing, seeds;

@@ -11,11 +11,14 @@ use crate::record::{Rejected, RejectedContext, RejectionStage, StoredDetails};
 
 /// The starts of the codec's errors.
 const CODEC_PREFIXES: &[&str] = &[
+    "`each` needs an object ",
     "cannot decode the message as ",
     "cannot read the record: ",
     "not JSON",
     "not UTF-8: ",
     "not valid text in the charset ",
+    "the `each` pointer ",
+    "the array at ",
     "the flow's two connections delivered ",
     "the message has no records",
     "the position at ",

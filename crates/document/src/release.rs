@@ -114,6 +114,12 @@ fn is_there(value: &Value, place: &str) -> bool {
     let (key, rest) = parts.map_or((place, None), |(key, rest)| (key, Some(rest)));
     let goes_on = |inner: &Value| rest.is_none_or(|rest| is_there(inner, rest));
     match value {
+        // This stands for any depth, and also matches the keys of a mapping.
+        Value::Object(map) if key == "**" => {
+            map.iter().any(|(key, inner)| goes_on(&Value::from(key.as_str())) || is_there(inner, place))
+        }
+        Value::Array(items) if key == "**" => items.iter().any(|inner| is_there(inner, place)),
+        _ if key == "**" => goes_on(value),
         Value::Object(map) if key == "*" => map.values().any(goes_on),
         Value::Object(map) => map.get(key).is_some_and(goes_on),
         Value::String(text) => rest.is_none() && key.strip_prefix('~').map_or(text == key, |part| text.contains(part)),

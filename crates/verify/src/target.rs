@@ -106,7 +106,7 @@ impl FlowTable<'_> {
         flow.each_table().into_iter().map(move |single| {
             let role = match routes.next() {
                 None => TableRole::Only,
-                Some(route) if route.conditions.is_empty() => TableRole::Listed,
+                Some(route) if route.conditions.is_empty() && route.each.is_none() => TableRole::Listed,
                 Some(_) => TableRole::Conditional,
             };
             FlowTable { flow, single, role }

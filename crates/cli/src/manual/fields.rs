@@ -32,7 +32,7 @@ pub(crate) fn pages(flow: &Value, catalog: &Value) -> BTreeMap<String, String> {
 
 /// Where a named type is described.
 #[derive(Clone)]
-struct Place {
+struct ManualSection {
     page: String,
     /// `None` if the type is the subject of its page.
     title: Option<String>,
@@ -44,7 +44,7 @@ type Field<'s> = (&'s str, &'s Value);
 struct Reference<'s> {
     schema: &'s Value,
     page: &'static str,
-    places: BTreeMap<&'s str, Place>,
+    places: BTreeMap<&'s str, ManualSection>,
     /// The named types, in the order in which a depth-first walk reaches them.
     order: Vec<&'s str>,
 }
@@ -82,22 +82,22 @@ impl<'s> Reference<'s> {
     }
 
     /// Returns the place of a type, taking into account one more use of it.
-    fn place(&self, name: &str, path: &str, page: &str) -> Place {
+    fn place(&self, name: &str, path: &str, page: &str) -> ManualSection {
         if let Some(known) = self.places.get(name) {
             let family = common_page(page).filter(|common| common_page(&known.page) == Some(common));
             let page = if known.page == page { page } else { family.unwrap_or(self.page) };
-            return Place { page: page.to_owned(), title: known.title.clone() };
+            return ManualSection { page: page.to_owned(), title: known.title.clone() };
         }
         let (field, kind) = path.split_once('.').unwrap_or((path, ""));
         let is_taken = self.places.values().any(|place| place.title.as_deref() == Some(path));
         match FAMILIES.iter().find(|(family, _)| *family == field) {
-            Some((_, common)) if kind.is_empty() => Place { page: (*common).to_owned(), title: None },
+            Some((_, common)) if kind.is_empty() => ManualSection { page: (*common).to_owned(), title: None },
             Some(_) if !kind.contains('.') && self.definition(name)["type"] == "object" => {
-                Place { page: format!("{field}s/{kind}.md"), title: None }
+                ManualSection { page: format!("{field}s/{kind}.md"), title: None }
             }
             _ => {
                 let title = if is_taken || self.is_shared(name) { name } else { path };
-                Place { page: page.to_owned(), title: Some(title.to_owned()) }
+                ManualSection { page: page.to_owned(), title: Some(title.to_owned()) }
             }
         }
     }
@@ -117,7 +117,7 @@ impl<'s> Reference<'s> {
         }
         let (shared, single): (Vec<&str>, Vec<&str>) = self.order.iter().partition(|name| self.is_shared(name));
         for name in single.into_iter().chain(shared).filter(|name| self.inline_values(name).is_none()) {
-            if let Place { page, title: Some(title) } = &self.places[name] {
+            if let ManualSection { page, title: Some(title) } = &self.places[name] {
                 let section = self.section(self.definition(name), page, &[]);
                 *pages.entry(page.clone()).or_default() += &format!("### {title}\n\n{section}");
             }
@@ -129,7 +129,7 @@ impl<'s> Reference<'s> {
     fn shared_fields(&self, common: &str) -> Vec<(Field<'s>, Vec<&str>)> {
         let mut all: Vec<(Field<'s>, Vec<&str>)> = Vec::new();
         for name in &self.order {
-            let (Place { page, title }, node) = (&self.places[name], self.definition(name));
+            let (ManualSection { page, title }, node) = (&self.places[name], self.definition(name));
             if title.is_some() || page == common || common_page(page) != Some(common) {
                 continue;
             }
@@ -221,7 +221,7 @@ impl<'s> Reference<'s> {
     }
 
     fn link(&self, name: &str, from: &str) -> String {
-        let Place { page, title } = &self.places[name];
+        let ManualSection { page, title } = &self.places[name];
         let file = if page == from { String::new() } else { format!("../{page}") };
         match title {
             Some(title) => format!("[{title}]({file}#{})", anchor(title)),

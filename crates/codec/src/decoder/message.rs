@@ -3,72 +3,86 @@
 
 use std::borrow::Cow;
 
-use tenure_document::flow::spec::{Codec, Values, envelope_pointer};
+use tenure_document::flow::spec::{Codec, Each, Place, PlaceValue, Values, envelope_pointer};
 
 use super::{
     embedded::EmbeddedJson,
-    ndjson::{PointerTree, Read, ValueTarget},
+    enclosing::Origins,
+    ndjson::{PointerTree, Read, Syntax, ValueTarget, pointer_parts},
     position,
     position::Mark,
+    steps::Steps,
 };
 use crate::record::Rows;
 
-/// The target of the cursor. A message has no session, and its array of records occupies [`ValueTarget::Position`].
+/// The target of the cursor. A message has no session, and its array of records occupies [`Read::position`].
 const CURSOR: ValueTarget = ValueTarget::Session;
 
-/// The text around a message's records is stored with each record that is rejected. It is kept only if all these copies
-/// together would be at most this many times as large as the message.
-const MAX_ENCLOSING_FACTOR: usize = 32;
-/// Maximum size of all these copies, in bytes.
-const MAX_ENCLOSING_BYTES: usize = 32 * 1024 * 1024;
-
-/// Splits messages into records, for a codec whose `each` setting points to an array of records.
+/// Splits messages into records, for a codec that has the `each` setting.
 #[derive(Debug)]
 pub(super) struct Message {
+    pub(super) steps: Steps,
+    pub(super) origins: Origins,
     places: PointerTree,
     conditions: Box<[Values]>,
-    /// The number of columns in a row, or 0 if no column takes its value from the enclosing message (`^/`).
-    width: usize,
+    /// The number of columns in a row, or 0 if every column takes its value from the record itself.
+    pub(super) width: usize,
     /// The pointer to the position, if it is a cursor beside the records.
     cursor: Option<Box<str>>,
     embedded: EmbeddedJson,
-    /// Whether a `^` pointer selects the array of records, a part of it, or a value that contains it.
+    /// Whether a pointer into an enclosing element selects the array of the next step, a part of it, or a value that
+    /// contains it. The text around a record lacks that array.
     pub(super) reads_records: bool,
+    /// Whether release 0.3.0 could have stored a record of this codec. Such a record can be mistaken for a message.
+    pub(super) is_single_array: bool,
 }
 
 impl Message {
     /// Creates the splitter, or returns `None` if the codec has no `each` setting. Without `each`, every message is a
     /// single record.
-    pub(super) fn new(codec: &Codec, columns: &[Option<Box<str>>]) -> Option<Message> {
-        let mut places = PointerTree::of(codec.each()?, ValueTarget::Position);
-        let shared =
-            columns.iter().enumerate().filter_map(|(column, place)| Some((column, envelope_pointer(place.as_ref()?)?)));
-        let is_within = |inner: &str, outer: &str| {
-            inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
-        let array = codec.each()?;
-        let overlaps = |pointer: &str| is_within(pointer, array) || is_within(array, pointer);
+    pub(super) fn new(codec: &Codec, columns: &[Option<Box<str>>], syntax: &Syntax) -> Option<Message> {
+        let steps = Vec::from_iter(codec.each()?.steps());
+        let (mut places, mut origins, mut conditions) = (PointerTree::new(syntax), Origins::default(), Vec::new());
+        places.add(steps.first()?.pointer, ValueTarget::Records);
         let (mut width, mut reads_records) = (0, false);
-        for (column, pointer) in shared {
-            places.add_column(pointer, column);
-            width = columns.len();
-            reads_records |= overlaps(pointer);
+        let mapped = columns.iter().enumerate().filter_map(|(column, place)| Some((&**place.as_ref()?, Ok(column))));
+        for (place, target) in mapped.chain(codec.conditions().map(|(place, values)| (&**place, Err(values)))) {
+            let place = Place::parse(place);
+            if place.is_in_record() {
+                continue;
+            }
+            let level = place.up.map_or(0, |up| steps.len().saturating_sub(up));
+            if let PlaceValue::At(pointer) | PlaceValue::Parallel { array: pointer, .. } = place.value {
+                reads_records |= steps.get(level).is_some_and(|step| overlap(pointer, step.pointer, syntax));
+            }
+            width = if target.is_ok() { columns.len() } else { width };
+            match (level, place.value, target) {
+                (0, PlaceValue::At(pointer), Ok(column)) => places.add_column(pointer, column),
+                (0, PlaceValue::At(pointer), Err(values)) => {
+                    places.add(pointer, ValueTarget::Condition(conditions.len()));
+                    conditions.push(Values::clone(values));
+                }
+                _ => origins.add(level, place, target, syntax),
+            }
         }
-        let only = codec.conditions().filter_map(|(place, values)| Some((envelope_pointer(place)?, values)));
-        for (at, (pointer, _)) in only.clone().enumerate() {
-            places.add(pointer, ValueTarget::Condition(at));
-            reads_records |= overlaps(pointer);
-        }
-        let conditions = only.map(|(_, values)| values.clone()).collect();
         let cursor = codec.position().and_then(|position| envelope_pointer(position.pointer()));
         cursor.into_iter().for_each(|pointer| places.add(pointer, CURSOR));
-        let embedded = EmbeddedJson::new(codec.settings().parse_json().iter().filter_map(|at| envelope_pointer(at)));
-        Some(Message { places, conditions, width, cursor: cursor.map(Box::from), embedded, reads_records })
+        Some(Message {
+            is_single_array: matches!(codec.each(), Some(Each::Pointer(_))) && origins.is_empty(),
+            steps: Steps::new(steps.into_iter(), syntax.is_xml),
+            origins,
+            places,
+            conditions: conditions.into(),
+            width,
+            cursor: cursor.map(Box::from),
+            embedded: EmbeddedJson::new(codec.settings().parse_json().iter().filter_map(|at| envelope_pointer(at))),
+            reads_records,
+        })
     }
 
-    /// True if a column or a filter takes a value from the message that contains a record.
+    /// True if a column or a filter takes a value from outside the record.
     pub(super) fn uses_message(&self) -> bool {
-        self.width > 0 || !self.conditions.is_empty()
+        self.width > 0 || !self.conditions.is_empty() || !self.origins.is_empty()
     }
 
     /// Applies the `parse_json` pointers that refer to the message.
@@ -89,8 +103,8 @@ impl Message {
         self.cursor.is_some() && message.session.is_none()
     }
 
-    /// Parses a message, and returns the location of its records. Replaces the contents of `envelope` with one row that
-    /// holds the column values that all of those records share.
+    /// Parses a message, and returns the value at its first step. Replaces the contents of `envelope` with one row that
+    /// holds the column values that all records share.
     pub(super) fn read<'t>(&self, text: &'t str, envelope: &mut Rows, max_weight: usize) -> Result<Read<'t>, String> {
         envelope.truncate(Default::default());
         envelope.add(self.width);
@@ -98,12 +112,8 @@ impl Message {
     }
 }
 
-/// Returns the text of `message` before and after its `count` records, unless that text is too large to keep. `records`
-/// is the part of `message` that `each` selects: an array, or a single record.
-pub(super) fn enclosing_text<'t>(message: &'t str, records: &str, count: usize) -> Option<[&'t str; 2]> {
-    let (start, bracket) =
-        (records.as_ptr().addr().checked_sub(message.as_ptr().addr())?, usize::from(records.starts_with('[')));
-    let (before, after) = (message.get(..start + bracket)?, message.get(start + records.len() - bracket..)?);
-    let limit = (message.len() * MAX_ENCLOSING_FACTOR).min(MAX_ENCLOSING_BYTES);
-    ((before.len() + after.len()).saturating_mul(count) <= limit).then_some([before, after])
+/// True if the value at one pointer can be a part of the value at the other.
+fn overlap(one: &str, other: &str, syntax: &Syntax) -> bool {
+    let name = |part: Box<str>| if syntax.is_xml { part.rsplit(':').next().unwrap_or_default().into() } else { part };
+    pointer_parts(one).zip(pointer_parts(other)).all(|(one, other)| name(one) == name(other))
 }

@@ -20,6 +20,8 @@ mod column_time;
 mod condition;
 mod date_columns;
 mod embedded;
+mod enclosing;
+mod expansion;
 mod format;
 mod frames;
 mod framing;
@@ -56,7 +58,11 @@ mod routing_tests;
 mod row;
 mod scan;
 mod splitter;
+mod steps;
+#[cfg(test)]
+mod steps_tests;
 mod strays;
+mod xml;
 #[cfg(test)]
 mod tests;
 mod text_order;

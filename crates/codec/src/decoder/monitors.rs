@@ -49,6 +49,15 @@ impl Monitors {
     /// Notes the last of `rows`, which `reader` has read from `text`.
     #[inline]
     pub(super) fn note_row(&mut self, reader: &RowReader, text: &str, rows: &Rows) {
+        self.note_columns(reader, text, rows);
+        if let Some(times) = &mut self.times {
+            times.note_row(reader, text, rows);
+        }
+    }
+
+    /// Like [`Monitors::note_row`], for a record that does not have the flow's time.
+    #[inline]
+    pub(super) fn note_columns(&mut self, reader: &RowReader, text: &str, rows: &Rows) {
         if !self.data.columns.has_rows() {
             let mapped = reader.plan.columns.iter().flatten().flat_map(|pointer| pointer.split('/'));
             self.data.columns = ColumnFill::new(mapped);
@@ -62,9 +71,6 @@ impl Monitors {
                 let nulls = router.routed_columns(rows).zip(nulls).map(|(is_routed, it)| is_routed.then_some(it));
                 self.data.columns.note_row(nulls, || reader.field_names(text));
             }
-        }
-        if let Some(times) = &mut self.times {
-            times.note_row(reader, text, rows);
         }
     }
 

@@ -8,6 +8,7 @@ use super::{
     leads::{Leads, Owner},
     position::{Mark, PositionKind, mark},
     scan::{Name, Raw, Scan, unquoted},
+    xml,
 };
 use crate::record::{Cell, Rows};
 
@@ -21,6 +22,46 @@ pub(super) struct PointerTree {
     children: Vec<(Box<str>, PointerTree)>,
     /// Identifies `children` in the thread's cache of keys.
     owner: Owner,
+    /// Present at the root if the JSON was converted from XML.
+    xml: Option<Box<Syntax>>,
+}
+
+/// How a flow's pointers and columns interpret its JSON.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Syntax {
+    pub(super) is_xml: bool,
+    /// The form of each column. Further cells have the default.
+    pub(super) columns: Box<[ColumnForm]>,
+}
+
+/// What a column's type says about the values that it expects.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) enum ColumnForm {
+    /// The pointer `""` gives JSON text.
+    #[default]
+    Unknown,
+    /// Even the pointer `""` converts a plain value.
+    Plain,
+    Json,
+    Array,
+}
+
+impl Syntax {
+    /// Returns the tree for those of `cells` that convert an entire record, if there are any.
+    pub(super) fn plain_columns(&self, cells: &[Option<Box<str>>]) -> Option<Box<PointerTree>> {
+        let mut tree = PointerTree::new(self);
+        for (column, (pointer, form)) in cells.iter().zip(&self.columns).enumerate() {
+            if pointer.as_deref() == Some("") && *form == ColumnForm::Plain {
+                tree.add("", ValueTarget::Column(column));
+            }
+        }
+        (!tree.targets.is_empty()).then(|| Box::new(tree))
+    }
+}
+
+/// Iterates over the unescaped parts of a JSON pointer.
+pub(super) fn pointer_parts(pointer: &str) -> impl Iterator<Item = Box<str>> {
+    pointer.split('/').skip(1).map(|part| part.replace("~1", "/").replace("~0", "~").into())
 }
 
 /// The destination of an extracted value.
@@ -32,6 +73,8 @@ pub(super) enum ValueTarget {
     Record(usize),
     /// The flow's position.
     Position,
+    /// The array or object that contains the records. It takes the place of the position.
+    Records,
     /// The feed session that the position belongs to.
     Session,
     /// The filter condition with the given index.
@@ -72,6 +115,14 @@ pub(super) struct Read<'t> {
 }
 
 impl PointerTree {
+    pub(super) fn new(syntax: &Syntax) -> PointerTree {
+        PointerTree { xml: syntax.is_xml.then(|| Box::new(syntax.clone())), ..PointerTree::default() }
+    }
+
+    pub(super) fn is_xml(&self) -> bool {
+        self.xml.is_some()
+    }
+
     /// Creates a tree with a single pointer.
     pub(super) fn of(pointer: &str, target: ValueTarget) -> PointerTree {
         let mut places = PointerTree::default();
@@ -87,8 +138,7 @@ impl PointerTree {
             return;
         }
         let mut place = self;
-        for part in pointer.split('/').skip(1) {
-            let part: Box<str> = part.replace("~1", "/").replace("~0", "~").into();
+        for part in pointer_parts(pointer) {
             let at = place.search(&part).unwrap_or_else(|at| {
                 place.owner = Owner::unique();
                 // Avoid spare capacity, because each of thousands of flows may have a tree of its own.
@@ -121,7 +171,7 @@ impl PointerTree {
         self.add(pointer, if pointer.is_empty() { ValueTarget::Record(column) } else { ValueTarget::Column(column) });
     }
 
-    /// Returns the value at the pointer that was added with [`ValueTarget::Position`].
+    /// Returns the value at the pointer that was added with [`ValueTarget::Position`] or [`ValueTarget::Records`].
     pub(super) fn value<'t>(&self, text: &'t str) -> Result<Option<Raw<'t>>, String> {
         self.read(text, &[], &mut Rows::default(), usize::MAX).map(|read| read.position)
     }
@@ -142,10 +192,73 @@ impl PointerTree {
         let mut found =
             Found { rows, position: None, session: None, conditions, met, fields: Fields::Missing, max_weight };
         let mut scan = Scan::new(text);
-        let read = Leads::with(|leads| self.take(&mut scan, &mut found, leads)).filter(|()| scan.peek().is_none());
+        let read = match &self.xml {
+            None => Leads::with(|leads| self.take(&mut scan, &mut found, leads)),
+            Some(syntax) => self.read_xml(&mut scan, &mut found, syntax),
+        };
+        let read = read.filter(|()| scan.peek().is_none());
         let is_wanted = found.met.count_ones() as usize == conditions.len();
         let Found { position, session, fields, .. } = found;
         read.map(|()| Read { position, session, is_wanted, fields }).ok_or_else(|| parse_error(text))
+    }
+
+    #[inline(never)]
+    fn read_xml<'t>(&self, scan: &mut Scan<'t>, found: &mut Found<'_, 't>, syntax: &Syntax) -> Option<()> {
+        self.take_xml(&[scan.raw_value()?], found, syntax)
+    }
+
+    /// Passes all elements at this pointer to its targets. See [`xml`].
+    fn take_xml<'t>(&self, values: &[Raw<'t>], found: &mut Found<'_, 't>, syntax: &Syntax) -> Option<()> {
+        let Some(&first) = values.first() else { return Some(()) };
+        let elements = if self.targets.is_empty() { Vec::new() } else { xml::flatten(values) };
+        let not_null = |values: &[Raw<'t>]| values.iter().copied().find(|it| it.text != NULL.text).unwrap_or(first);
+        for &target in &self.targets {
+            let column = match target {
+                ValueTarget::Column(column) => column,
+                ValueTarget::Condition(at) => {
+                    // It is enough that one of the elements meets the condition.
+                    for element in &elements {
+                        found.put(target, xml::text_of(*element))?;
+                        if found.met & 1 << at != 0 {
+                            break;
+                        }
+                    }
+                    continue;
+                }
+                ValueTarget::Record(_) | ValueTarget::Records => {
+                    found.put(target, not_null(values))?;
+                    continue;
+                }
+                ValueTarget::Position | ValueTarget::Session => {
+                    found.put(target, xml::text_of(not_null(values)))?;
+                    continue;
+                }
+            };
+            let values = if elements.len() > 1 { &elements } else { values };
+            match (syntax.columns.get(column).copied().unwrap_or_default(), values) {
+                (_, [only]) if only.text == NULL.text => found.put(target, first)?,
+                (ColumnForm::Json, [_]) => found.put(target, first)?,
+                (ColumnForm::Unknown | ColumnForm::Plain, [_]) => found.put(target, xml::text_of(first))?,
+                (form, _) => {
+                    found.rows.set(column, Cell::Json(&xml::list_of(values, form != ColumnForm::Json)));
+                    found.fields = Fields::Present;
+                    (found.rows.weight() <= found.max_weight).then_some(())?;
+                }
+            }
+        }
+        for (part, place) in &self.children {
+            match &xml::children(values, part)[..] {
+                // An empty element erases the fields within it, as `null` does in JSON.
+                [only] if only.text == NULL.text => {
+                    let fields = found.fields;
+                    place.forget(found, true);
+                    found.fields = fields;
+                    found.put_all(&place.targets, *only)?;
+                }
+                children => place.take_xml(children, found, syntax)?,
+            }
+        }
+        Some(())
     }
 
     /// Parses one value and passes it to its targets. Returns `None` if the value is invalid.
@@ -232,7 +345,7 @@ impl<'t> Found<'_, 't> {
     #[inline(always)]
     fn put(&mut self, target: ValueTarget, raw: Raw<'t>) -> Option<()> {
         let cell = match (target, raw.text.as_bytes().first()?) {
-            (ValueTarget::Position, _) => {
+            (ValueTarget::Position | ValueTarget::Records, _) => {
                 self.position = Some(raw);
                 return Some(());
             }

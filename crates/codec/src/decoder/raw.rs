@@ -2,7 +2,7 @@
 
 use std::{ops::Range, slice::Iter};
 
-use super::{Decoded, Frame, FrameDecoder, message::enclosing_text};
+use super::{Decoded, Frame, FrameDecoder, steps::Path};
 use crate::record::{
     Batch, Rejected,
     tap::{RawRecord, RecordOutcome},
@@ -15,7 +15,7 @@ const MAX_LISTED_ELEMENTS: usize = 4096;
 /// A copy of the records of a message that the codec's `each` setting has split.
 #[derive(Debug, Default)]
 pub(super) struct ListedElements {
-    /// The message with `...` in place of its records, unless the message has nothing else.
+    /// The text around the first record, with `...` in place of the records, unless the message has nothing else.
     enclosing: Option<String>,
     text: String,
     /// The place of each record in `text`.
@@ -26,14 +26,13 @@ pub(super) struct ListedElements {
 }
 
 impl ListedElements {
-    /// Starts a list. `array` is the part of `message` that `each` selects.
-    pub(super) fn of(message: &str, array: &str) -> ListedElements {
-        let parts = enclosing_text(message, array, 1).filter(|_| array.len() < message.trim().len());
-        ListedElements { enclosing: parts.map(|parts| parts.join("...")), ..ListedElements::default() }
-    }
-
-    /// Adds the record that has raised the message's counts to `counted`.
-    pub(super) fn push(&mut self, record: &str, counted: Decoded) {
+    /// Adds the record at the end of `path`, which has raised the message's counts to `counted`.
+    pub(super) fn push(&mut self, path: &Path<'_, '_>, counted: Decoded) {
+        let record = path.last().text;
+        if self.records.is_empty() {
+            let has_content = |text: &String| !matches!(text.trim_ascii(), "..." | "[...]");
+            self.enclosing = Some(path.enclosing_text().join("...")).filter(has_content);
+        }
         let Some(outcome) = outcome_between(std::mem::replace(&mut self.counted, counted), counted) else { return };
         if self.records.len() == MAX_LISTED_ELEMENTS {
             self.unlisted += 1;

@@ -1,13 +1,17 @@
 //! Classifies each record of a message as a row to store, a duplicate, a filtered record or a rejected record.
 
+use std::cell::Cell;
+
 use tenure_document::flow::spec::{Sink, Spec};
 use tenure_flow_rules::symptom::SymptomKind;
 
 use super::{
     Decoded, Mark,
+    enclosing::EnclosingValues,
+    expansion::Expansion,
     format::{Content, Record},
     history::context_of,
-    message::enclosing_text,
+    message::Message,
     monitors::Monitors,
     ndjson::Read,
     novelty::{Novelty, RepeatClassifier},
@@ -15,7 +19,8 @@ use super::{
     paging::{MorePages, PageContent, has_array_of_records},
     raw::ListedElements,
     row::RowReader,
-    scan,
+    scan::Raw,
+    steps::{Path, Stop},
     strays::StrayDetector,
 };
 use crate::{
@@ -30,6 +35,7 @@ use crate::{
 /// particular, a column whose pointer starts with `^/` copies one value of the message into every row.
 const MAX_MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
 const ROW_BYTES_PER_BYTE: usize = 3;
+const NO_LATER_STEP: &str = "the message has no records, because no element has the field of a later `each` step";
 
 /// What the positions of a flow's earlier records say about the next one.
 #[derive(Debug)]
@@ -68,8 +74,7 @@ pub(super) struct Records {
 /// The state of a flow whose messages contain several records.
 #[derive(Debug)]
 struct Envelope {
-    /// Column values that come from the latest message rather than from one of its records.
-    values: Rows,
+    values: EnclosingValues,
     /// Whether a cursor has been stored or received. From then on, a message without one is merely the last page.
     has_had_cursor: bool,
     /// Present while a message is decoded for a viewer of raw records.
@@ -83,7 +88,8 @@ struct Reading<'b, 't> {
     /// Maximum bytes of memory that the batch's rows may use. Each rejected record of this message lowers the limit by
     /// its size.
     max_weight: usize,
-    is_too_heavy: bool,
+    /// Present if the entire message is to be rejected.
+    stop: Option<Stop>,
     /// The last position found in the message's records.
     last_mark: Option<Mark<'t>>,
     /// A hash of the values that all records of this message share. It lets duplicate detection tell apart identical
@@ -94,8 +100,8 @@ struct Reading<'b, 't> {
     /// Whether the message has an array of records. `None` if it must not count as a page at all.
     is_page: Option<bool>,
     has_cursor: bool,
-    /// The part of the message that `each` selects, and the index of the current record in it.
-    element: Option<(&'t str, u32)>,
+    /// The index of the current record in its array or object.
+    index: Option<u32>,
 }
 
 impl Records {
@@ -112,7 +118,11 @@ impl Records {
         });
         Records {
             envelope: rows.plan.each.as_ref().map(|_| {
-                Box::new(Envelope { values: Rows::default(), has_had_cursor: stored.is_some(), listed: None })
+                Box::new(Envelope {
+                    values: EnclosingValues::default(),
+                    has_had_cursor: stored.is_some(),
+                    listed: None,
+                })
             }),
             pages: MorePages::of(spec),
             monitors: Monitors::new(spec, stored.as_ref()),
@@ -139,13 +149,13 @@ impl Records {
             batch,
             decoded: Decoded::default(),
             max_weight,
-            is_too_heavy: false,
+            stop: None,
             last_mark: None,
             context: 0,
             expects_position: self.rows.has_positions(),
             is_page: Some(false),
             has_cursor: false,
-            element: None,
+            index: None,
         };
         match self.envelope.take() {
             Some(mut envelope) => {
@@ -155,14 +165,18 @@ impl Records {
                     self.monitors.note_message(json);
                 }
             }
-            None => self.record(text, None, true, &mut reading),
+            None => {
+                let novelty = self.record(text, None, true, &mut reading);
+                self.rows.note_record(&mut reading.batch.rows, extent);
+                if !self.rows.plan.branches.is_empty() {
+                    self.branches_of_message(text, novelty, limit, &mut reading);
+                }
+            }
         }
-        let enclosing = reading.element.and_then(|(array, last)| enclosing_text(json, array, last as usize + 1));
-        let Reading { batch, mut decoded, is_too_heavy, last_mark, expects_position, is_page, has_cursor, .. } =
-            reading;
+        let Reading { batch, mut decoded, stop, last_mark, expects_position, is_page, has_cursor, .. } = reading;
         let must_read_again = self.repeats.order.as_ref().is_some_and(|repeats| repeats.must_read_again());
         let needs_search = self.repeats.needs_search();
-        if is_too_heavy || must_read_again || needs_search {
+        if stop.is_some() || must_read_again || needs_search {
             batch.rows.truncate(extent);
             batch.rejected.truncate(rejected);
             batch.rejected.shrink_to_fit();
@@ -178,16 +192,18 @@ impl Records {
         if must_read_again {
             return self.message(text, batch);
         }
-        if is_too_heavy {
-            let error = format!(
-                "the rows of this message would use more than {} MiB; send smaller messages, or copy less \
-                 into each row",
-                limit >> 20
-            );
-            return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
+        match stop {
+            Some(Stop::TooHeavy) => {
+                let error = format!(
+                    "the rows of this message would use more than {} MiB; send smaller messages, or copy less \
+                     into each row",
+                    limit >> 20
+                );
+                return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
+            }
+            Some(Stop::Shape(error)) => return self.unreadable(Rejected::valid(error, text.as_bytes()), batch),
+            None => self.rows.annotate(&mut batch.rejected[rejected..]),
         }
-        self.rows.annotate(&mut batch.rejected[rejected..]);
-        self.rows.note_message(batch, (extent, rejected), enclosing);
         if let (Some(pages), Some(is_page)) = (&mut self.pages, is_page) {
             let has_records = decoded.records() > decoded.repeated;
             pages.note(json, PageContent { is_page: is_page || last_mark.is_some(), has_records, has_cursor });
@@ -264,8 +280,9 @@ impl Records {
     }
 
     fn elements<'t>(&mut self, envelope: &mut Envelope, text: &'t str, limit: usize, reading: &mut Reading<'_, 't>) {
-        let Some(each) = &self.rows.plan.each else { return };
-        let Envelope { values: around, has_had_cursor, listed } = envelope;
+        let plan = self.rows.plan.clone();
+        let Some(each) = &plan.each else { return };
+        let around = &mut envelope.values.rows;
         let (message, cursor) = match each.read(text, around, limit).and_then(|it| Ok((each.cursor(&it)?, it))) {
             Ok((_, message))
                 if self
@@ -279,21 +296,27 @@ impl Records {
             }
             Ok((cursor, message)) => (message, cursor.or_else(|| self.pages.as_mut()?.take_link())),
             Err(error) => {
-                reading.is_too_heavy = around.weight() > limit;
+                reading.stop = (around.weight() > limit).then_some(Stop::TooHeavy);
                 self.monitors.note_unread(&self.rows, 1);
                 return reading.reject(Rejected::new(error, text.as_bytes()));
             }
         };
         let (has_array, has_cursor) = (message.position.is_some_and(|raw| raw.text != "null"), cursor.is_some());
-        // Storing the cursor of a page whose records were not found would skip those records for good.
-        if has_cursor && !has_array && message.is_wanted && has_array_of_records(text) {
-            reading.is_page = None;
-            let error = "the message has no records in the field that the codec's `each` setting points to, but has \
-                an array elsewhere; its cursor is not stored until `each` is corrected";
-            return reading.reject(Rejected::valid(error, text.as_bytes()));
+        if !has_array && message.is_wanted {
+            reading.stop = each.steps.hidden_records(0, text).map(Stop::Shape);
+            if reading.stop.is_some() {
+                return;
+            }
+            // Storing the cursor of a page whose records were not found would skip those records for good.
+            if has_cursor && has_array_of_records(text) {
+                reading.is_page = None;
+                let error = "the message has no records in the field that the codec's `each` setting points to, but \
+                    has an array elsewhere; its cursor is not stored until `each` is corrected";
+                return reading.reject(Rejected::valid(error, text.as_bytes()));
+            }
         }
-        *has_had_cursor |= has_cursor;
-        reading.expects_position |= each.lacks_cursor(&message) && !*has_had_cursor;
+        let is_first_cursor = has_cursor && !envelope.has_had_cursor;
+        reading.expects_position |= each.lacks_cursor(&message) && !envelope.has_had_cursor && !has_cursor;
         (reading.is_page, reading.has_cursor) = (Some(has_array), has_cursor);
         // A message's rows and its position always go into the same batch, so the cursor cannot be stored first.
         if let Some(cursor) = cursor {
@@ -301,25 +324,21 @@ impl Records {
             reading.last_mark = Some(cursor);
         }
         match message {
-            Read { position: Some(records), is_wanted, .. } if records.text != "null" => {
-                self.observer.array_found();
-                reading.context = context_of(around);
-                if let Some(listed) = listed.as_deref_mut() {
-                    *listed = ListedElements::of(text, records.text);
+            Read { position: Some(first), is_wanted, .. } if has_array => {
+                match self.walk(each, (text, first), is_wanted, envelope, limit, reading) {
+                    Ok(true) => (),
+                    // An element may lack a field, but it takes an earlier page to show that the steps are right.
+                    Ok(false) if is_wanted && (is_first_cursor || self.is_ingest) => {
+                        reading.stop = Some(Stop::Shape(NO_LATER_STEP.to_owned()));
+                    }
+                    Ok(false) => {
+                        reading.decoded.filtered = reading.decoded.filtered.max(1);
+                        let symptom = if is_wanted { SymptomKind::NoArray } else { SymptomKind::Filtered };
+                        self.observer.note_symptom(symptom, text.as_bytes());
+                    }
+                    Err(Stop::Shape(_)) if !is_wanted => reading.decoded.filtered += 1,
+                    Err(stop) => reading.stop = Some(stop),
                 }
-                scan::elements_while(records, |record| {
-                    reading.element = Some((records.text, reading.index().map_or(0, |index| index + 1)));
-                    if record.len() <= self.max_record as usize {
-                        self.record(record, Some(&*around).filter(|_| is_wanted), is_wanted, reading);
-                    } else {
-                        self.monitors.note_unnumbered(1);
-                        reading.reject(Rejected::too_long(record.as_bytes(), record.len() as u64, "max_line"));
-                    }
-                    if let Some(listed) = listed.as_deref_mut() {
-                        listed.push(record, reading.decoded);
-                    }
-                    !reading.is_too_heavy
-                });
             }
             // Some APIs leave out the array of an empty page.
             Read { is_wanted: true, .. } if has_cursor && !self.is_ingest => self.observer.array_found(),
@@ -336,14 +355,100 @@ impl Records {
                 self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
             }
         }
+        envelope.has_had_cursor |= has_cursor && reading.stop.is_none();
+    }
+
+    /// Decodes the records of a message, in which the first step has found the value `first`. Returns false if a later
+    /// step has found its field in no element.
+    fn walk<'t>(
+        &mut self,
+        each: &Message,
+        (text, first): (&'t str, Raw<'t>),
+        is_wanted: bool,
+        Envelope { values, listed, .. }: &mut Envelope,
+        limit: usize,
+        reading: &mut Reading<'_, 't>,
+    ) -> Result<bool, Stop> {
+        values.reset();
+        reading.context = context_of(&values.rows);
+        let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
+        let (mut path, mut has_records) = (Path::new(text, &last_id, &[]), false);
+        each.steps.walk_from(Some(first), &mut path, &mut |path| {
+            if !std::mem::replace(&mut has_records, true) {
+                self.observer.array_found();
+            }
+            if is_wanted && expansion.update(each, values, path)? {
+                reading.context = context_of(&values.rows);
+            }
+            let (record, is_wanted) = (path.last().text, is_wanted && values.is_wanted());
+            let since = (reading.batch.rows.extent(), reading.batch.rejected.len());
+            reading.index = Some(path.last().index);
+            let novelty = if record.len() <= self.max_record as usize {
+                self.record(record, Some(&values.rows).filter(|_| is_wanted), is_wanted, reading)
+            } else {
+                self.monitors.note_unnumbered(1);
+                reading.reject(Rejected::too_long(record.as_bytes(), record.len() as u64, "max_line"));
+                None
+            };
+            reading.max_weight += expansion.note_record(&self.rows, None, path, since, reading.batch);
+            if !self.rows.plan.branches.is_empty() {
+                self.branches(&mut expansion, path, novelty, reading);
+            }
+            listed.iter_mut().for_each(|listed| listed.push(path, reading.decoded));
+            reading.stop.take().map_or(Ok(()), Err)
+        })?;
+        let is_found = (path.has_arrived || !path.has_missed) && !reading.lacks_branches(&expansion);
+        if is_found && !has_records {
+            self.observer.array_found();
+        }
+        Ok(is_found)
+    }
+
+    #[inline(never)]
+    fn branches_of_message(&mut self, text: &str, new: Option<NewRecord>, limit: usize, reading: &mut Reading<'_, '_>) {
+        let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
+        self.branches(&mut expansion, &Path::new(text, &last_id, &[]), new, reading);
+        if reading.lacks_branches(&expansion) {
+            self.observer.note_symptom(SymptomKind::NoArray, text.as_bytes());
+            reading.stop = reading.stop.take().or(self.is_ingest.then(|| Stop::Shape(NO_LATER_STEP.to_owned())));
+        }
+    }
+
+    /// Adds the records within the one at the end of `path`. They are stored only if that record is `new`.
+    fn branches(
+        &mut self,
+        expansion: &mut Expansion,
+        path: &Path<'_, '_>,
+        new: Option<NewRecord>,
+        reading: &mut Reading<'_, '_>,
+    ) {
+        let Some(NewRecord { has_row, is_late }) = new.filter(|_| reading.stop.is_none()) else { return };
+        let (reader, monitors) = (&self.rows, &mut self.monitors);
+        let mut note_row = |text: &str, rows: &Rows| monitors.note_columns(reader, text, rows);
+        match expansion.read_branches(reader, path, (reading.batch, &mut reading.max_weight), &mut note_row) {
+            Ok(inner) if inner.records() == 0 => reading.decoded.filtered += usize::from(!has_row),
+            Ok(inner) => {
+                reading.decoded += Decoded { late: if is_late { inner.rows } else { 0 }, ..inner };
+                if !has_row {
+                    self.observer.good_record();
+                }
+            }
+            Err(stop) => reading.stop = Some(stop),
+        }
     }
 
     /// Decodes one record. `is_wanted` is false if the codec's `where` filter excludes the record's whole message.
-    fn record<'t>(&mut self, text: &'t str, around: Option<&Rows>, is_wanted: bool, reading: &mut Reading<'_, 't>) {
+    fn record<'t>(
+        &mut self,
+        text: &'t str,
+        around: Option<&Rows>,
+        is_wanted: bool,
+        reading: &mut Reading<'_, 't>,
+    ) -> Option<NewRecord> {
         let Record { mut mark, content } = self.rows.read(text, around, &mut reading.batch.rows, reading.max_weight);
         if reading.batch.rows.weight() > reading.max_weight {
-            reading.is_too_heavy = true;
-            return;
+            reading.stop = Some(Stop::TooHeavy);
+            return None;
         }
         let is_kept = is_wanted && !matches!(content, Content::Filtered);
         let stray =
@@ -356,22 +461,24 @@ impl Records {
             (None, Content::Invalid(_)) => self.monitors.note_unnumbered(1),
             (None, _) => (),
         }
-        if !is_kept {
+        let new = if !is_kept {
             self.repeats.order.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));
             self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
             reading.decoded.filtered += 1;
             reading.batch.rows.pop();
             let latest = self.positions.as_ref().and_then(|seen| seen.latest.as_ref());
             if latest.zip(mark.as_ref()).is_some_and(|(latest, mark)| !mark.may_follow(latest)) {
-                return;
+                return None;
             }
+            None
         } else {
-            self.wanted(text, mark.as_ref(), stray.as_ref(), content, reading);
-        }
+            self.wanted(text, mark.as_ref(), stray.as_ref(), content, reading)
+        };
         if let Some(mark) = mark {
             self.positions.iter_mut().flat_map(|seen| &mut seen.latest).for_each(|latest| latest.set(&mark.text));
             reading.last_mark = Some(mark);
         }
+        new
     }
 
     /// Classifies a record that passed the filter. `stray` is a value that the record has in place of a position.
@@ -382,12 +489,12 @@ impl Records {
         stray: Option<&Mark<'_>>,
         content: Content,
         reading: &mut Reading<'_, '_>,
-    ) {
+    ) -> Option<NewRecord> {
         let novelty = if self.repeats.merge.is_none() {
             self.repeats.classify((text, reading.context), mark, stray)
         } else {
             let rows = &reading.batch.rows;
-            let row = matches!(content, Content::Row).then(|| rows.row(rows.len() - 1));
+            let row = matches!(content, Content::Row | Content::Enclosing).then(|| rows.row(rows.len() - 1));
             self.repeats.classify_merged((text, reading.context), mark, stray, row)
         };
         if let Some(mark) = mark {
@@ -397,46 +504,64 @@ impl Records {
         }
         let error = match (novelty, content) {
             (Novelty::Repeat, content) => {
-                if matches!(content, Content::Row) {
+                if matches!(content, Content::Row | Content::Enclosing) {
                     self.observer.good_record();
                 }
                 reading.decoded.repeated += 1;
-                return reading.batch.rows.pop();
+                reading.batch.rows.pop();
+                return None;
             }
             (_, Content::Invalid(error)) => error,
             (Novelty::Doubtful(doubt), _) => self.repeats.error(doubt, mark),
             (Novelty::New { is_late }, content) => {
+                let has_row = !matches!(content, Content::Enclosing);
                 match (mark, content) {
                     (None, _) if reading.expects_position => {
                         self.observer.note_symptom(SymptomKind::NoPosition, text.as_bytes())
                     }
                     (_, Content::NullRow) => self.observer.note_symptom(SymptomKind::NullRow, text.as_bytes()),
+                    (_, Content::Enclosing) => (),
                     _ => self.observer.good_record(),
                 }
                 self.monitors.note_row(&self.rows, text, &reading.batch.rows);
+                if !has_row {
+                    reading.batch.rows.pop();
+                    return Some(NewRecord { has_row, is_late });
+                }
                 if self.keeps_originals {
-                    let index = reading.index();
-                    reading.max_weight += reading.batch.rows.keep_original(text, index);
+                    reading.max_weight += reading.batch.rows.keep_original(text, reading.index);
                 }
                 reading.decoded.rows += 1;
                 reading.decoded.late += usize::from(is_late);
-                return;
+                return Some(NewRecord { has_row, is_late });
             }
         };
         reading.batch.rows.pop();
         reading.reject(Rejected::valid(error, text.as_bytes()));
+        None
     }
 }
 
+/// A record that is neither filtered out, nor repeated, nor rejected.
+#[derive(Clone, Copy)]
+struct NewRecord {
+    /// False if the record only contains the records of tables that have their own `each`.
+    has_row: bool,
+    is_late: bool,
+}
+
 impl Reading<'_, '_> {
-    fn index(&self) -> Option<u32> {
-        self.element.map(|(_, index)| index)
+    /// True if nothing of the message is stored, because it lacks the fields of the tables that have their own `each`.
+    fn lacks_branches(&self, expansion: &Expansion) -> bool {
+        expansion.lacks_branches() && self.decoded.records() == self.decoded.filtered
     }
 
     fn reject(&mut self, rejected: Rejected) {
-        let rejected = rejected.at_index(self.index());
+        let rejected = rejected.at_index(self.index);
         self.max_weight = self.max_weight.saturating_sub(rejected.weight());
-        self.is_too_heavy |= self.batch.rows.weight() > self.max_weight;
+        if self.batch.rows.weight() > self.max_weight {
+            self.stop = Some(Stop::TooHeavy);
+        }
         debug_assert_codec_error(&rejected.error);
         self.batch.rejected.push(rejected);
         self.decoded.rejected += 1;

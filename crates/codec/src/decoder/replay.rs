@@ -6,21 +6,27 @@
 //! The upstream may have changed its fields since a row was rejected, and the document with it. A row therefore keeps
 //! the stored values that the current document does not find in the original.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, cell::Cell as Counter, sync::Arc};
 
 use tenure_document::flow::spec::{RecordForm, RowColumn, Spec};
 use tenure_flow_rules::broker::BrokerLoss;
 
 use super::{
+    Decoded,
     charset::starts_utf16,
     column_arrival::{ArrivalColumns, NOT_STORED},
+    enclosing::EnclosingValues,
+    expansion::{Branch, Expansion},
     format::Content,
-    message::{Message, enclosing_text},
+    message::Message,
     ndjson::{self, PointerTree, ValueTarget},
     row::RowReader,
-    scan,
+    steps::{Path, Stop},
 };
-use crate::record::{Batch, Cell, Extent, Rejected, RejectedContext, RejectionStage, Rows, context::EnclosingMessage};
+use crate::record::{
+    Batch, Cell, Extent, Rejected, RejectedContext, RejectionStage, Rows,
+    context::{EnclosingMessage, Nesting},
+};
 
 /// The error for a record that was received only in part.
 pub(super) const CUT_OFF: &str = "the connection ended in the middle of this record";
@@ -29,6 +35,7 @@ pub(super) const IN_PLACE_OF_HEADER: &str = "; this line was in place of the hea
 /// The start of the error of an entry that stands for messages which a broker has lost.
 const LOSS: &str = "gap: ";
 const NO_MESSAGE: &str = "the document takes values from the enclosing message, which was not stored with this record";
+const NOT_SELECTED: &str = "the codec's `each` no longer selects this record in its message";
 const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole record, a row or one value of a row";
 const RENAMED_COLUMN: &str =
     "a column seems to have been renamed since the row was rejected, so its value would be lost";
@@ -46,23 +53,10 @@ pub fn loss_record(loss: &BrokerLoss) -> Rejected {
 }
 
 impl RowReader {
-    /// Notes what a replay needs to know about a message, for the rows and rejected records that the message has added to
-    /// `batch`. `since` has the batch's rows and its number of rejected records before the message. `enclosing` is the text
-    /// around the message's `each` array.
+    /// Notes what a replay needs to know about the row that was added after `since`, if its record is an entire line.
     #[inline]
-    pub(super) fn note_message(&self, batch: &mut Batch, since: (Extent, usize), enclosing: Option<[&str; 2]>) {
-        if let Some([before, after]) = enclosing {
-            for rejected in &mut batch.rejected[since.1..] {
-                rejected.context_mut().message = Some(EnclosingMessage { before: before.into(), after: after.into() });
-            }
-        }
-        // If an original could not be decoded again, a rejected row is stored without it and replayed from its values.
-        if self.plan.each.as_ref().is_some_and(|each| each.reads_records || each.uses_message() && enclosing.is_none())
-        {
-            batch.rows.forget_originals(since.0);
-        } else {
-            batch.rows.surround(since.0, self.header_line(), enclosing, self.arrival().map(ArrivalColumns::keys));
-        }
+    pub(super) fn note_record(&self, rows: &mut Rows, since: Extent) {
+        rows.surround(since, self.header_line(), None, self.arrival().map(ArrivalColumns::keys));
     }
 }
 
@@ -77,6 +71,9 @@ pub struct Replayer {
     converts_records: bool,
     /// Whether the feed is binary. The caller has then tried to convert the stored messages.
     converts_messages: bool,
+    /// Whether the current record is replayed with the records within it, for the tables that have their own `each`. If a
+    /// table has rejected the record's row, those were already stored or rejected by themselves.
+    includes_branches: bool,
 }
 
 /// Why a stored record did not become a row.
@@ -89,25 +86,22 @@ enum ReplayError {
     Unusable,
 }
 
-/// A message that has been split at its `each` array.
-struct SplitMessage<'t> {
-    records: Vec<&'t str>,
-    /// The column values that the records share.
-    values: Rows,
-    enclosing: Option<[&'t str; 2]>,
-    is_wanted: bool,
+impl From<Stop> for ReplayError {
+    fn from(stop: Stop) -> ReplayError {
+        match stop {
+            Stop::Shape(error) => ReplayError::Invalid(error),
+            Stop::TooHeavy => ReplayError::Incomplete("its rows are too large"),
+        }
+    }
 }
 
-impl<'t> SplitMessage<'t> {
-    fn of(each: &Message, text: &'t str) -> Result<SplitMessage<'t>, ReplayError> {
-        let (mut values, mut records) = (Rows::default(), Vec::new());
-        let read = each.read(text, &mut values, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
-        if let Some(array) = read.position {
-            scan::elements(array, |record| records.push(record));
-        }
-        let enclosing = read.position.and_then(|array| enclosing_text(text, array.text, records.len()));
-        Ok(SplitMessage { records, values, enclosing, is_wanted: read.is_wanted })
-    }
+/// Selects the records of a message that are replayed.
+struct Selection<'s> {
+    /// The table whose own `each` has selected the stored record.
+    branch: Option<&'s Branch>,
+    /// The indexes that the stored record and its enclosing elements had.
+    indexes: &'s [u32],
+    includes: &'s dyn Fn(&str) -> bool,
 }
 
 impl Replayer {
@@ -120,7 +114,8 @@ impl Replayer {
             stored_row.add(&format!("/{}", name.replace('~', "~0").replace('/', "~1")), ValueTarget::Column(at));
         }
         let converts_records = !reader.is_json() && spec.codec.capabilities().records == RecordForm::Json;
-        Replayer { reader, columns, stored_row, converts_records, converts_messages: spec.codec.converts_messages() }
+        let converts_messages = spec.codec.converts_messages();
+        Replayer { reader, columns, stored_row, converts_records, converts_messages, includes_branches: false }
     }
 
     /// Sets the time at which the next record was rejected, in microseconds since 1970. It stands in for the time of
@@ -137,6 +132,7 @@ impl Replayer {
             return 0;
         }
         stored.remove_replay_note();
+        self.includes_branches = stored.stage != RejectionStage::Table && !self.reader.plan.branches.is_empty();
         let (extent, before) = (batch.rows.extent(), batch.rejected.len());
         let original = stored.context.as_deref().and_then(|context| Some((context, context.original.as_deref()?)));
         // If the row's only cell is the original, the row has no values of its own. However, a row also equals its
@@ -210,9 +206,9 @@ impl Replayer {
             }
             self.reader.restore_later_header(header);
         }
-        match (&self.reader.plan.each, context.index) {
-            (Some(each), Some(index)) => self.element(each, &text, index, context.message.as_ref(), batch),
-            (None, _) | (_, None) => self.decode(self.without_stored_prefix(&text), batch),
+        match context.index {
+            Some(index) => self.element(&text, index, context, batch),
+            None => self.decode(self.without_stored_prefix(&text), batch),
         }
     }
 
@@ -252,7 +248,7 @@ impl Replayer {
         self.row(&text, &values, &mut batch.rows)?;
         batch.rows.keep_original(original, context.index);
         let header: Option<Arc<str>> = context.header.as_deref().map(Arc::from);
-        let message = context.message.as_ref().map(|message| [&*message.before, &*message.after]);
+        let message = context.message.as_ref().map(|it| ([&*it.before, &*it.after], context.nesting.clone()));
         batch.rows.surround(extent, header.as_ref(), message, self.reader.arrival().map(ArrivalColumns::keys));
         Ok(())
     }
@@ -357,83 +353,108 @@ impl Replayer {
         }
         let Some(each) = &self.reader.plan.each else { return self.single_record(text, None, batch) };
         let expanded = each.expand(text);
-        let message = SplitMessage::of(each, &expanded)?;
         // A record that is itself an array of plain values is not a message, even if `each` selects the whole text.
-        if message.records.iter().any(|record| record.starts_with(['{', '['])) {
-            self.message(&message, 0, batch)
-        } else if each.uses_message() {
+        let (mut is_message, last_id) = (false, Counter::new(0));
+        each.read(&expanded, &mut Rows::default(), MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
+        each.steps.walk(&mut Path::new(&expanded, &last_id, &[]), &mut |path| {
+            is_message |= !each.is_single_array || path.last().text.starts_with(['{', '[']);
+            Ok(())
+        })?;
+        if is_message {
+            let all = Selection { branch: None, indexes: &[], includes: &|_| true };
+            Ok(self.message(each, &expanded, &all, batch)?.unwrap_or_default())
+        } else if self.reader.plan.needs_enclosing_text() {
             Err(ReplayError::Incomplete(NO_MESSAGE))
         } else {
             self.single_record(text, None, batch)
         }
     }
 
-    /// Decodes an element of an `each` array, as the only record of its message.
+    /// Decodes an element that `each` has selected, as the only record of its message.
     fn element(
         &self,
-        each: &Message,
         text: &str,
         index: u32,
-        enclosing: Option<&EnclosingMessage>,
+        context: &RejectedContext,
         batch: &mut Batch,
     ) -> Result<usize, ReplayError> {
-        let Some(EnclosingMessage { before, after }) = enclosing.filter(|_| !each.reads_records) else {
-            if each.uses_message() {
+        let (plan, Nesting { path, table }) = (&self.reader.plan, &context.nesting);
+        let branch = plan.branches.iter().find(|branch| table.as_ref() == Some(&branch.table));
+        let each = match (table, branch, &plan.each) {
+            (Some(_), Some(branch), _) => &branch.each,
+            (Some(_), None, _) => return Err(ReplayError::Incomplete(NOT_SELECTED)),
+            (None, _, Some(each)) => each,
+            (None, _, None) => return self.decode(self.without_stored_prefix(text), batch),
+        };
+        let Some(EnclosingMessage { before, after }) = context.message.as_ref().filter(|_| !each.reads_records) else {
+            if branch.is_some() || plan.needs_enclosing_text() {
                 return Err(ReplayError::Incomplete(NO_MESSAGE));
             }
             return self.single_record(text, Some(index), batch);
         };
         let whole = format!("{before}{text}{after}");
-        let expanded = each.expand(&whole);
-        let message = SplitMessage::of(each, &expanded)?;
+        let expanded = plan.each.as_ref().map_or(Cow::Borrowed(&*whole), |each| each.expand(&whole));
         // Records elsewhere in the message would be stored once for each of its rejected elements.
         let own = whole.as_bytes()[before.len()..][..text.len()].as_ptr_range();
-        let is_own = |record: &&str| *record == text || own.contains(&record.as_ptr());
-        if message.records.is_empty() || !message.records.iter().all(is_own) {
-            return Err(ReplayError::Incomplete("the codec's `each` no longer selects this record in its message"));
-        }
-        self.message(&message, index, batch)
+        let is_own =
+            |record: &str| own.contains(&record.as_ptr()) || matches!(expanded, Cow::Owned(_)) && record == text;
+        let selection = Selection { branch, indexes: &[&path[..], &[index]].concat(), includes: &is_own };
+        self.message(each, &expanded, &selection, batch)?.ok_or(ReplayError::Incomplete(NOT_SELECTED))
     }
 
-    fn message(&self, message: &SplitMessage<'_>, first_index: u32, batch: &mut Batch) -> Result<usize, ReplayError> {
-        if !message.is_wanted {
-            return Ok(message.records.len());
-        }
-        let (since, mut filtered) = ((batch.rows.extent(), batch.rejected.len()), 0);
-        for (at, record) in message.records.iter().enumerate() {
-            let index = Some(first_index.saturating_add(at as u32));
-            match self.record(record, index, Some(&message.values), &mut batch.rows) {
-                Err(ReplayError::Invalid(error)) => {
-                    batch.rejected.push(Rejected::valid(error, record.as_bytes()).at_index(index))
-                }
-                result => filtered += result?,
+    /// Returns the number of filtered records, or `None` if the message has no selected record.
+    fn message(
+        &self,
+        each: &Message,
+        text: &str,
+        &Selection { branch, indexes, includes }: &Selection<'_>,
+        batch: &mut Batch,
+    ) -> Result<Option<usize>, ReplayError> {
+        let (mut values, mut max_weight) = (EnclosingValues::default(), MAX_REPLAYED_ROW_BYTES);
+        let is_wanted = each.read(text, &mut values.rows, max_weight).map_err(ReplayError::Invalid)?.is_wanted;
+        let (mut expansion, last_id) = (Expansion::new(&self.reader, text, max_weight), Counter::new(0));
+        let mut total = None;
+        each.steps.walk(&mut Path::new(text, &last_id, indexes), &mut |path| {
+            if !includes(path.last().text) {
+                return Ok(());
             }
-        }
-        self.reader.note_message(batch, since, message.enclosing);
-        Ok(filtered)
+            let (since, mut decoded) = ((batch.rows.extent(), batch.rejected.len()), Decoded::FILTERED);
+            if is_wanted {
+                expansion.update(each, &mut values, path)?;
+                decoded = self.reader.add_element(branch, &values, path, batch, &mut max_weight)?;
+                max_weight += expansion.note_record(&self.reader, branch, path, since, batch);
+            }
+            if self.includes_branches && branch.is_none() && decoded.filtered + decoded.rejected == 0 {
+                decoded += expansion.read_branches(&self.reader, path, (batch, &mut max_weight), &mut |_, _| ())?;
+            }
+            *total.get_or_insert(0) += decoded.filtered + usize::from(decoded.records() == 0);
+            Ok(())
+        })?;
+        Ok(total)
     }
 
     fn single_record(&self, text: &str, index: Option<u32>, batch: &mut Batch) -> Result<usize, ReplayError> {
-        let since = (batch.rows.extent(), batch.rejected.len());
-        let filtered = self.record(text, index, None, &mut batch.rows)?;
-        self.reader.note_message(batch, since, None);
-        Ok(filtered)
+        let since = batch.rows.extent();
+        let mut decoded = self.record(text, index, &mut batch.rows)?;
+        self.reader.note_record(&mut batch.rows, since);
+        if self.includes_branches && decoded.filtered == 0 {
+            let (mut max_weight, last_id) = (MAX_REPLAYED_ROW_BYTES, Counter::new(0));
+            let (mut expansion, path) =
+                (Expansion::new(&self.reader, text, max_weight), Path::new(text, &last_id, &[]));
+            decoded += expansion.read_branches(&self.reader, &path, (batch, &mut max_weight), &mut |_, _| ())?;
+        }
+        Ok(decoded.filtered + usize::from(decoded.records() == 0))
     }
 
-    fn record(
-        &self,
-        text: &str,
-        index: Option<u32>,
-        shared: Option<&Rows>,
-        rows: &mut Rows,
-    ) -> Result<usize, ReplayError> {
-        let result = match self.reader.read(text, shared, rows, MAX_REPLAYED_ROW_BYTES).content {
-            _ if rows.weight() > MAX_REPLAYED_ROW_BYTES => Err(ReplayError::Incomplete("its rows are too large")),
+    fn record(&self, text: &str, index: Option<u32>, rows: &mut Rows) -> Result<Decoded, ReplayError> {
+        let result = match self.reader.read(text, None, rows, MAX_REPLAYED_ROW_BYTES).content {
+            _ if rows.weight() > MAX_REPLAYED_ROW_BYTES => Err(Stop::TooHeavy.into()),
             Content::Row | Content::NullRow => {
                 rows.keep_original(text, index);
-                return Ok(0);
+                return Ok(Decoded { rows: 1, ..Decoded::default() });
             }
-            Content::Filtered => Ok(1),
+            Content::Enclosing => Ok(Decoded::default()),
+            Content::Filtered => Ok(Decoded::FILTERED),
             Content::Invalid(error) => Err(ReplayError::Invalid(error)),
         };
         rows.pop();
@@ -501,7 +522,7 @@ impl Replayer {
         if has_other_keys
             && !self.converts_records
             && routed.is_empty()
-            && matches!(self.record(text, None, None, &mut as_record), Ok(0))
+            && matches!(self.record(text, None, &mut as_record), Ok(Decoded { rows: 1, .. }))
             && !as_record.row(0).iter().eq(rows.row(rows.len() - 1).iter())
         {
             rows.pop();

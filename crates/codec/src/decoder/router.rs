@@ -19,8 +19,8 @@ use crate::record::{
 #[derive(Debug)]
 pub(super) struct Router {
     pub(super) routing: Routing,
-    /// One rule for each table.
-    rules: Box<[Rule]>,
+    /// One rule for each table, except those that have their own `each`.
+    rules: Box<[Option<Rule>]>,
     /// The pointers that the conditions test. Their temporary cells follow those of [`DateColumns`].
     pointers: Box<[Box<str>]>,
     /// Whether a record can lack a field. The other formats do not distinguish that from an empty field.
@@ -46,6 +46,10 @@ impl Router {
         let routing = Routing::of(&spec.sink)?;
         let (mut pointers, mut rules) = (Vec::<Box<str>>::new(), Vec::new());
         for (route, table) in spec.sink.routes().zip(&routing.tables) {
+            if route.each.is_some() {
+                rules.push(None);
+                continue;
+            }
             let mut cell_of = |pointer: &str| {
                 let index = pointers.iter().position(|it| **it == *pointer).unwrap_or_else(|| {
                     pointers.push(pointer.into());
@@ -54,12 +58,12 @@ impl Router {
                 columns.len() + dates.extra() + index
             };
             let mapped = || table.columns().filter_map(|at| Some((at, columns[at].as_deref()?)));
-            rules.push(Rule {
+            rules.push(Some(Rule {
                 conditions: route.conditions.iter().map(|(at, values)| (cell_of(at), values.clone())).collect(),
                 fields: mapped().filter(|(_, pointer)| pointer.starts_with('/')).map(|(at, _)| at).collect(),
                 has_record_column: mapped().any(|(_, pointer)| matches!(pointer, "" | "^")),
                 extracted: mapped().flat_map(|(at, _)| [Some(at), dates.time_cell(at)]).flatten().collect(),
-            });
+            }));
         }
         Some(Box::new(Router {
             routing,
@@ -83,6 +87,12 @@ impl Router {
         }
         let (mut content, mut unfit) = (Content::Filtered, None);
         for (rule, table) in self.rules.iter().zip(&self.routing.tables) {
+            let Some(rule) = rule else {
+                if matches!(content, Content::Filtered) {
+                    content = Content::Enclosing;
+                }
+                continue;
+            };
             if !rule.conditions.iter().all(|(at, values)| values.include(text_of(rows.last_cell(*at)))) {
                 rule.extracted.iter().for_each(|at| rows.unset(*at));
                 continue;
@@ -95,7 +105,7 @@ impl Router {
             let keeps_record = rule.has_record_column && (record.mark.is_some() || !self.has_positions);
             if self.is_json && !keeps_record && rule.fields.iter().all(|at| rows.is_last_absent(*at)) {
                 unfit = unfit.or(Some(&table.name));
-            } else if matches!(content, Content::Filtered) {
+            } else if matches!(content, Content::Filtered | Content::Enclosing) {
                 content = Content::NullRow;
             }
         }

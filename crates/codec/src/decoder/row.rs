@@ -6,6 +6,7 @@ use tenure_document::{flow::spec::Spec, sharing::Shared};
 
 use super::{
     column_arrival::ArrivalColumns,
+    expansion::Branch,
     format::{Content, Layout, Record},
     plan::Plan,
 };
@@ -156,6 +157,19 @@ impl RowReader {
         rows: &mut Rows,
         max_weight: usize,
     ) -> Record<'t> {
+        self.read_for(None, text, around, rows, max_weight)
+    }
+
+    /// Like [`RowReader::read`], but the record belongs to `branch` if that is present.
+    #[inline(always)]
+    pub(super) fn read_for<'t>(
+        &self,
+        branch: Option<&Branch>,
+        text: &'t str,
+        around: Option<&Rows>,
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Record<'t> {
         rows.reserve_first(text.len());
         rows.add(self.plan.columns.len());
         let extra = self.plan.extra_cells;
@@ -169,8 +183,14 @@ impl RowReader {
         self.set_params(rows, max_weight);
         let arrival = self.arrival().map_or(Ok(()), |arrival| arrival.fill(rows, max_weight));
         let header = self.extras.as_ref().and_then(|extras| extras.header.as_deref());
-        let mut read = self.plan.format.read(text, header, rows, max_weight);
-        if let (Some(router), Ok(record)) = (&self.plan.router, &mut read) {
+        let (format, plain) = branch.map_or((&self.plan.format, &self.plan.plain), |it| (&it.format, &it.plain));
+        let mut read = format.read(text, header, rows, max_weight);
+        if let Some(plain) = plain.as_ref().filter(|plain| plain.is_xml() || !text.starts_with(['{', '['])) {
+            read = read.and_then(|record| plain.read(text, &[], rows, max_weight).map(|_| record));
+        }
+        if let Some(branch) = branch {
+            rows.set(branch.flag, Cell::Bool(true));
+        } else if let (Some(router), Ok(record)) = (&self.plan.router, &mut read) {
             router.route(record, rows);
         }
         let record = match read {

@@ -312,6 +312,17 @@ pub(super) fn elements_while<'t>(value: Raw<'t>, mut each: impl FnMut(&'t str) -
     }
 }
 
+/// Calls `each` with the name and the value of every member of an already validated object, until `each` returns false.
+/// Any other value has no members.
+pub(super) fn members_while<'t>(object: &'t str, mut each: impl FnMut(Raw<'t>, Raw<'t>) -> bool) {
+    let (mut scan, mut is_first) = (Scan::new(object), true);
+    if scan.peek() == Some(b'{') && scan.enter().is_some() {
+        while let Some(Some(name)) = scan.name(std::mem::take(&mut is_first))
+            && scan.raw_value().is_some_and(|value| each(name.raw, value))
+        {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

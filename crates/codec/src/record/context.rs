@@ -83,6 +83,8 @@ pub struct RejectedContext {
     pub(crate) index: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) message: Option<EnclosingMessage>,
+    #[serde(skip_serializing_if = "Nesting::is_flat")]
+    pub(crate) nesting: Nesting,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) arrival: ArrivalValues,
     #[serde(skip_serializing_if = "Not::not")]
@@ -115,6 +117,23 @@ fn is_zero(number: &u64) -> bool {
 pub(crate) struct EnclosingMessage {
     pub(crate) before: Box<str>,
     pub(crate) after: Box<str>,
+}
+
+/// Where a record was found, if that took more than one step of `each`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Nesting {
+    /// The indexes of the elements that enclose the record, outermost first.
+    pub(crate) path: Box<[u32]>,
+    /// The table whose own `each` has selected the record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) table: Option<Box<str>>,
+}
+
+impl Nesting {
+    pub(crate) fn is_flat(&self) -> bool {
+        self.path.is_empty() && self.table.is_none()
+    }
 }
 
 /// The columns `stage`, `original` and `context` of a stored record. Releases up to 0.3.0 write none of them.

@@ -6,7 +6,7 @@ use std::{ops::Range, sync::Arc};
 
 use super::{
     Cell, Extent, Rejected, Rows,
-    context::{EnclosingMessage, RejectedContext, RejectionStage},
+    context::{EnclosingMessage, Nesting, RejectedContext, RejectionStage},
 };
 
 /// The index of each `meta` and `header` column, with its key in the context of a rejected record.
@@ -44,6 +44,7 @@ struct RowSection {
     header: Option<Arc<str>>,
     /// The places of the two parts of an [`EnclosingMessage`] in the rows' buffer.
     message: Option<[Range<usize>; 2]>,
+    nesting: Option<Box<Nesting>>,
 }
 
 impl Rows {
@@ -71,7 +72,7 @@ impl Rows {
         &mut self,
         since: Extent,
         header: Option<&Arc<str>>,
-        message: Option<[&str; 2]>,
+        message: Option<([&str; 2], Nesting)>,
         arrival: Option<&ArrivalKeys>,
     ) {
         let Some(originals) = self.originals.as_deref_mut().filter(|_| self.cells.len() > since.cells) else { return };
@@ -84,6 +85,7 @@ impl Rows {
         if is_same_header && message.is_none() && last.is_none_or(|last| last.message.is_none()) {
             return;
         }
+        let (message, nesting) = message.unzip();
         let (text, size) = (&mut self.text, message.map_or(0, |[before, after]| before.len() + after.len()));
         let mut append = |part: &str| {
             text.push_str(part);
@@ -95,7 +97,13 @@ impl Rows {
             first_row: since.cells / self.width as usize,
             header: header.cloned(),
             message,
+            nesting: nesting.filter(|nesting| !nesting.is_flat()).map(Box::new),
         });
+    }
+
+    /// True if a row that was added after `since` has an original.
+    pub(crate) fn has_original_since(&self, since: Extent) -> bool {
+        self.originals.as_ref().is_some_and(|originals| originals.spans.len() * self.width as usize > since.cells)
     }
 
     /// Forgets the originals of the rows that were added after `since`.
@@ -138,6 +146,7 @@ impl Rows {
             header: header.map(Box::from),
             index: (span.index != ABSENT).then_some(span.index),
             message: message.map(|[before, after]| EnclosingMessage { before: before.into(), after: after.into() }),
+            nesting: section.and_then(|section| section.nesting.as_deref()).cloned().unwrap_or_default(),
             arrival: keys.iter().map(|(column, key)| (key.clone(), value(*column))).collect(),
             ..RejectedContext::default()
         })

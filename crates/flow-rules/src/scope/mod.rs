@@ -38,7 +38,10 @@ pub fn scope_of(document: &Document) -> String {
     }
     let pointer = document.codec.position().map_or("", |position| position.pointer());
     let session = document.codec.position().and_then(|position| position.session()).unwrap_or_default();
-    let each = document.codec.each().filter(|_| !pointer.is_empty()).unwrap_or_default();
+    // A cursor belongs to the message, so it stays valid if the message's records are split further.
+    let steps = if document.codec.position().is_some_and(|it| it.is_cursor()) { 1 } else { usize::MAX };
+    let each = document.codec.each().filter(|_| !pointer.is_empty()).into_iter().flat_map(|each| each.steps());
+    let each = Vec::from_iter(each.take(steps).map(|step| step.pointer)).join("/*");
     format!("{table} {each}{session}{pointer}").trim_end().to_owned()
 }
 

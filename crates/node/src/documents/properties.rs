@@ -147,7 +147,7 @@ fn a_codec() -> BoxedStrategy<Codec> {
         (option::of(position), option::weighted(0.3, a_text()), btree_map(a_text(), a_value(), 0..2), max_line())
             .prop_map(|(position, each, only, max_line)| Codec::Ndjson(Ndjson {
                 position,
-                each,
+                each: each.map(tenure_document::flow::spec::Each::Pointer),
                 only,
                 max_line,
                 ..Ndjson::default()

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use tenure_document::flow::spec::{Ndjson, Spec, Values, envelope_pointer};
+use tenure_document::flow::spec::{Ndjson, Place, Spec, Values, envelope_pointer};
 
 use super::{Content, Format, Layout, Record};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
         embedded::EmbeddedJson,
         framing::Framer,
         ndjson,
-        ndjson::{Fields, PointerTree, ValueTarget},
+        ndjson::{Fields, PointerTree, Syntax, ValueTarget},
         position,
     },
     record::Rows,
@@ -32,10 +32,10 @@ pub(super) struct Json {
 }
 
 impl Json {
-    pub(super) fn new(columns: &[Option<Box<str>>], codec: &Ndjson) -> Json {
-        let mut places = PointerTree::default();
+    pub(super) fn new(columns: &[Option<Box<str>>], codec: &Ndjson, syntax: &Syntax) -> Json {
+        let mut places = PointerTree::new(syntax);
         let own = columns.iter().enumerate().filter_map(|(column, place)| Some((column, place.as_ref()?)));
-        let own = own.filter(|(_, place)| envelope_pointer(place).is_none());
+        let own = own.filter(|(_, place)| Place::parse(place).is_in_record());
         own.for_each(|(column, pointer)| places.add_column(pointer, column));
         let position =
             codec.position.as_ref().filter(|position| !position.is_cursor()).map(|position| position.pointer());
@@ -46,7 +46,7 @@ impl Json {
         if let Some(pointer) = session {
             places.add(pointer, ValueTarget::Session);
         }
-        let only = codec.only.iter().filter(|(place, _)| envelope_pointer(place).is_none());
+        let only = codec.only.iter().filter(|(place, _)| Place::parse(place).is_in_record());
         for (at, (pointer, _)) in only.clone().enumerate() {
             places.add(pointer, ValueTarget::Condition(at));
         }

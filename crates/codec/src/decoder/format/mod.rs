@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use tenure_document::flow::spec::{Codec, Spec};
 
-use super::{Mark, framing::Framer};
+use super::{Mark, framing::Framer, ndjson::Syntax};
 use crate::record::Rows;
 
 mod csv;
@@ -16,9 +16,9 @@ mod text;
 pub(super) use fields::{Layout, UNREADABLE};
 
 /// Compiles the format of a codec. `columns` has the JSON pointer of each cell that comes from the record.
-pub(super) fn compile(codec: &Codec, columns: &[Option<Box<str>>]) -> Box<dyn Format> {
+pub(super) fn compile(codec: &Codec, columns: &[Option<Box<str>>], syntax: &Syntax) -> Box<dyn Format> {
     match codec {
-        Codec::Ndjson(codec) => Box::new(json::Json::new(columns, codec)),
+        Codec::Ndjson(codec) => Box::new(json::Json::new(columns, codec, syntax)),
         Codec::Csv(settings) => Box::new(csv::CsvFormat::new(codec, settings, columns)),
         Codec::Regex(settings) => Box::new(regex::RegexFormat::new(codec, settings, columns)),
         Codec::Lines(_) | Codec::Bytes(_) => Box::new(text::PlainText::new(columns)),
@@ -98,6 +98,8 @@ pub(super) enum Content {
     Row,
     /// A row in which every column that maps to a field is null.
     NullRow,
+    /// The record goes to no table itself, but the tables that have their own `each` may find records in it.
+    Enclosing,
     /// The record is filtered out, for example by `where`.
     Filtered,
     /// The record cannot be converted to a row. Contains the error message.

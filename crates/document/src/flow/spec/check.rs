@@ -11,8 +11,8 @@ pub(super) use self::{
     source::{check_interval, check_own_certificate, check_timeout, check_tls_files, is_host_port},
 };
 use super::{
-    Document, MAX_POINTER_PARTS, MAX_WEIGHT, MIN_FRESHNESS_THRESHOLD, Placement, RecordForm, Span, Spec, SpecProblem,
-    problems::ProblemList,
+    Document, MAX_POINTER_PARTS, MAX_WEIGHT, MIN_FRESHNESS_THRESHOLD, Place, Placement, RecordForm, Span, Spec,
+    SpecProblem, problems::ProblemList,
 };
 use crate::{
     flow::guarantees::{Fencing, OnLeaseLoss, guarantees, stops_on_lease_loss},
@@ -92,6 +92,10 @@ impl Document {
             problems.add(path, "requires records with fields; use the codec ndjson, csv or regex");
         } else if matches!(lag.at.as_str(), "" | "^") {
             problems.add(path, format!("{:?} is not a field; name the field that holds the time, as in /ts", lag.at));
+        } else if !Place::parse(&lag.at).is_independent_of_steps()
+            && self.sink.columns().all(|it| it.column.pointer() != Some(&lag.at))
+        {
+            problems.add(path, format!("{:?} depends on a step of `each`, so a column must store it too", lag.at));
         } else {
             self.codec.check_place(path, &lag.at, problems);
         }

@@ -62,7 +62,8 @@ pub struct ParamColumn {
 #[serde(deny_unknown_fields)]
 pub struct TypedColumn {
     /// A JSON pointer (RFC 6901) to the value, such as `/price`. `""` is the entire record. If the codec has `each`, a
-    /// pointer that starts with `^` refers to the enclosing message.
+    /// pointer that starts with `^` refers to the enclosing message, and one that starts with `../` to the enclosing
+    /// element. `"{key}"` and `"{index}"` give the record's place in its object or array.
     pub at: String,
     /// The column's SQL type if Tenure creates the table or adds the column, such as `bigint`, `numeric(10,2)`,
     /// `timestamptz` or `text[]`. It may end with `not null`, `unique` or `primary key`, and has at most 63 characters.

@@ -178,3 +178,17 @@ async fn a_flow_uses_a_proxy_environment_variable_only_if_the_flow_document_name
     let refusal = node.api.put(&restricted).await.unwrap_err().to_string();
     assert!(refusal.contains("`reach`") && !refusal.contains("made-up-password"), "{refusal}");
 }
+
+#[tokio::test]
+async fn a_message_whose_nested_rows_would_fill_the_memory_is_rejected() {
+    // Each of the 100,000 rows would get a copy of 100 KB.
+    let message = json!({ "a": [{ "id": "x".repeat(100_000), "b": vec![1; 100_000] }] });
+    let upstream = Upstream::start(move |mut client| {
+        client.send(format!("{message}\n{}\n", json!({ "a": [{ "id": "small", "b": [1] }] }))).wait();
+    });
+    let node = capped_node().await;
+    node.apply(&flow(upstream.tcp(), json!({ "each": ["/a", "/b"] }), json!({ "id": "../id", "n": "" }))).await;
+    assert_eq!(node.rows("id", 1).await, ["small"]);
+    assert!(node.rejected()[0].starts_with("the rows of this message would use more than"));
+    assert!(node.peak_memory() < MAX_PEAK_MIB);
+}

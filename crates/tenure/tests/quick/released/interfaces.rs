@@ -76,7 +76,8 @@ fn all_released_commands_flags_and_environment_variables_still_exist() {
 fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() {
     let now = places(&openapi::flow_schema());
     let is_in = |place: &str, known: &str| {
-        place.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        let mut parts = place.split('.');
+        known.split('.').all(|known| parts.next().is_some_and(|part| known == part || known == "*"))
     };
     // Only the latest release shares a cluster with this one.
     for version in RELEASES.into_iter().rev().take(1) {
@@ -90,7 +91,8 @@ fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() 
         );
         // A schema does not describe the contents of strings, or which fields go together.
         for (place, since) in later().filter(|(place, _)| !place.contains(['~', ' '])) {
-            assert!(now.contains(*place) && !before.contains(*place), "{place} is listed for {since}, but is not new");
+            let is_new = now.iter().any(|it| is_in(it, place)) && !before.iter().any(|it| is_in(it, place));
+            assert!(is_new, "{place} is listed for {since}, but is not new");
         }
     }
 }

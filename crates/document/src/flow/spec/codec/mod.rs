@@ -3,6 +3,7 @@
 mod binary;
 mod bytes;
 mod csv;
+mod each;
 mod fields;
 mod framing;
 mod lines;
@@ -17,6 +18,7 @@ pub use self::{
     binary::{BinaryFormat, ProtobufType},
     bytes::BytesCodec,
     csv::CsvCodec,
+    each::{Each, EachStep, MAX_EACH_STEPS, MembersStep, Place, PlaceValue, StepRef},
     fields::field_name,
     framing::{ByteOrder, LengthPrefix, MAX_DELIMITER_BYTES, RecordFraming},
     lines::Lines,

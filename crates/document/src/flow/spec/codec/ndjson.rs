@@ -5,8 +5,13 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{BinaryFormat, CodecCapabilities, CodecSettings, PatternSummary, Position, RecordForm, RecordFraming};
-use crate::flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values};
+use super::{
+    BinaryFormat, CodecCapabilities, CodecSettings, Each, PatternSummary, Place, Position, RecordForm, RecordFraming,
+};
+use crate::{
+    flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
+    version::Release,
+};
 
 /// Maximum number of pointers in `parse_json`. Each costs one more pass over the record.
 pub const MAX_PARSE_JSON_POINTERS: usize = 16;
@@ -21,13 +26,13 @@ pub struct Ndjson {
     /// `^/next` selects a cursor in the enclosing message. Default: none, so the flow cannot resume where it left off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Position>,
-    /// A JSON pointer to an array within each message, for example `/items`. Each element of the array is a separate
-    /// record. Use `""` if the message itself is the array. If the pointer finds a value that is not an array, that
-    /// value is one record. If it finds nothing, the message has no records. In `where` and in a sink's columns, a
-    /// pointer that starts with `^`, such as `^/symbol`, refers to the enclosing message. Default: each message is one
-    /// record.
+    /// A JSON pointer to an array within each message, for example `/items`, or a list of steps for nested arrays and
+    /// objects. Each element is a separate record. Use `""` if the message itself is the array. If a pointer finds a
+    /// value that is not an array, that value is one element. If it finds nothing, there are no records. In `where` and
+    /// in a sink's columns, a pointer that starts with `^`, such as `^/symbol`, refers to the enclosing message.
+    /// Default: each message is one record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub each: Option<String>,
+    pub each: Option<Each>,
     /// Stores only the records that match these conditions. Each condition maps a JSON pointer to a value, as in `{
     /// /type: trade }`, or to a list of accepted values, as in `{ /type: [trade, quote] }`. `null` matches a missing or
     /// null value. A record must meet all conditions, and there can be at most 64. Other records are counted as
@@ -66,7 +71,14 @@ pub struct Ndjson {
 impl Ndjson {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "ndjson",
-        added: &[],
+        added: &[
+            ("codec.ndjson.each.[]", Release(0, 5, 0)),
+            // A catalog's template keeps a single step as it is written.
+            ("codec.ndjson.each.members with sink", Release(0, 5, 0)),
+            ("codec.ndjson.each with sink.**.~{index}", Release(0, 5, 0)),
+            ("codec.ndjson.each with codec.ndjson.where.**.~{index}", Release(0, 5, 0)),
+            ("sink.*.*.[].each", Release(0, 5, 0)),
+        ],
         secret_fields: &[],
         row_fields: &[
             ("position.order", RowField::Plain("increasing")),
@@ -92,7 +104,13 @@ impl CodecSettings for Ndjson {
 
     fn check(&self, document: &Document, problems: &mut ProblemList) {
         let path = "codec.ndjson.parse_json";
-        self.parse_json.iter().for_each(|place| document.codec.check_place(path, place, problems));
+        for place in &self.parse_json {
+            if Place::parse(place).is_independent_of_steps() {
+                document.codec.check_place(path, place, problems);
+            } else {
+                problems.add(path, format!("{place:?} must point into the record, or with `^` into the message"));
+            }
+        }
         if self.parse_json.len() > MAX_PARSE_JSON_POINTERS {
             problems.add(path, format!("has more than {MAX_PARSE_JSON_POINTERS} pointers"));
         }
@@ -126,8 +144,8 @@ impl CodecSettings for Ndjson {
         &self.parse_json
     }
 
-    fn each(&self) -> Option<&str> {
-        self.each.as_deref()
+    fn each(&self) -> Option<&Each> {
+        self.each.as_ref()
     }
 
     fn conditions(&self) -> Option<&BTreeMap<String, Values>> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Codec, Position, RecordFraming, envelope_pointer};
+use super::{Codec, Each, Ndjson, Place, PlaceValue, Position, RecordFraming};
 use crate::flow::spec::{
     DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES, Document, MAX_WHERE_CONDITIONS, ProblemList, Values,
     check::check_pointer,
@@ -33,7 +33,7 @@ pub trait CodecSettings {
     }
 
     /// Returns the `each` setting.
-    fn each(&self) -> Option<&str> {
+    fn each(&self) -> Option<&Each> {
         None
     }
 
@@ -104,9 +104,16 @@ impl Codec {
         self.settings().position()
     }
 
-    /// Returns the JSON pointer to the array of records within each message, if the codec has one.
-    pub fn each(&self) -> Option<&str> {
+    /// Returns the `each` setting, if the codec has one.
+    pub fn each(&self) -> Option<&Each> {
         self.settings().each()
+    }
+
+    /// Returns the codec whose records are the elements that `each` selects in this codec's records, or `None` if those
+    /// records are not JSON.
+    pub fn nested(&self, each: &Each) -> Option<Ndjson> {
+        let Codec::Ndjson(codec) = self else { return None };
+        Some(Ndjson { each: Some(each.within(self.each())), ..Ndjson::clone(codec) })
     }
 
     /// Iterates over the conditions of the `where` setting.
@@ -125,7 +132,7 @@ impl Codec {
             self.check_position(&path("position"), position, problems);
         }
         if let Some(each) = self.each() {
-            check_pointer(&path("each"), each, problems);
+            each.check(&path("each"), problems);
         }
         self.conditions().for_each(|(place, _)| self.check_place(&path("where"), place, problems));
         if self.conditions().count() > MAX_WHERE_CONDITIONS {
@@ -142,6 +149,9 @@ impl Codec {
     fn check_position(&self, path: &str, position: &Position, problems: &mut ProblemList) {
         if position.is_cursor() {
             self.check_place(path, position.pointer(), problems);
+            if !Place::parse(position.pointer()).is_independent_of_steps() {
+                problems.add(path, "a cursor belongs to the entire message, so it cannot contain `{index}`");
+            }
             if position.increases() || position.session().is_some() {
                 let why = "a cursor belongs to a page rather than to a record, so it cannot identify repeated records";
                 problems.add(path, format!("{why}; remove `order` and `session`"));
@@ -158,20 +168,17 @@ impl Codec {
         }
     }
 
-    /// Validates a JSON pointer. A pointer normally refers to a value in the record. If it starts with `^`, it refers
-    /// to a value in the message that contains the record.
+    /// Validates the pointer of a column or a condition. See [`Place`].
     pub(in crate::flow::spec) fn check_place(&self, path: &str, place: &str, problems: &mut ProblemList) {
-        if envelope_pointer(place).is_some() && self.each().is_none() {
-            problems.add(
-                path,
-                format!(
-                    "{place:?} points into the message that contains the record, which requires `each` in codec.ndjson"
-                ),
-            );
+        let parsed = Place::parse(place);
+        if let Some(problem) = parsed.problem(self.each()) {
+            problems.add(path, format!("{place:?} {problem}"));
         } else if let Some(why) = place.starts_with('/').then(|| self.settings().missing_field(place)).flatten() {
             problems.add(path, format!("{place:?} would always be NULL, because {why}"));
-        } else {
-            check_pointer(path, envelope_pointer(place).unwrap_or(place), problems);
+        } else if let PlaceValue::At(pointer) = parsed.value {
+            check_pointer(path, pointer, problems);
+        } else if let PlaceValue::Parallel { array, rest } = parsed.value {
+            check_pointer(path, &format!("{array}/0{rest}"), problems);
         }
     }
 }

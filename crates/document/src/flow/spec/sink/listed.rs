@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Conflicts, OnConflict, Table, TableRoute};
 use crate::{
-    flow::spec::{Column, Values, is_default},
+    flow::spec::{Column, Each, Values, is_default},
     sharing::Shared,
 };
 
@@ -18,6 +18,10 @@ use crate::{
 pub struct ListedTable {
     /// The table, like the sink's `table`. A table can be listed only once.
     pub table: String,
+    /// Steps like those of the codec's `each`, which start at the record. The table then gets the elements that they
+    /// select, and `../id` refers to the record. Default: the table gets the record itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub each: Option<Each>,
     /// The conditions that a record must meet to be stored in this table, such as `{ /type: trade }`. The syntax is
     /// that of the codec's `where`. Default: the table gets every record.
     #[serde(rename = "where", default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -48,6 +52,10 @@ pub struct ListedTable {
 pub struct ListedCollection {
     /// The collection, like the sink's `collection`. A collection can be listed only once.
     pub collection: String,
+    /// Steps like those of the codec's `each`, which start at the record. The collection then gets the elements that they
+    /// select, and `../id` refers to the record. Default: the collection gets the record itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub each: Option<Each>,
     /// The conditions that a record must meet to be stored in this collection, such as `{ /type: trade }`. The syntax
     /// is that of the codec's `where`. Default: the collection gets every record.
     #[serde(rename = "where", default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -75,6 +83,7 @@ impl ListedTable {
                 columns: &self.columns,
                 empty_as_null: empty_as_null || self.empty_as_null,
             },
+            each: self.each.as_ref(),
             conditions: &self.only,
             conflicts: Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() },
         }
@@ -85,6 +94,7 @@ impl ListedCollection {
     pub(super) fn route(&self) -> TableRoute<'_> {
         TableRoute {
             table: Table { name: &self.collection, columns: &self.fields, empty_as_null: true },
+            each: self.each.as_ref(),
             conditions: &self.only,
             conflicts: Conflicts { on_conflict: self.on_conflict, key: &self.key, newer_by: self.newer_by.as_deref() },
         }

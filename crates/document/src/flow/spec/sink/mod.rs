@@ -21,7 +21,7 @@ pub use self::{
     mongodb::{FieldType, MongoDbSink},
     mysql::MySqlSink,
     postgres::{CommitLayout, Postgres},
-    routes::{MAX_ROUTES, RowColumn, TableRoute},
+    routes::{MAX_ROUTES, RouteSelection, RowColumn, TableRoute},
     s3::{
         FilePartition, MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD, ParquetType, S3Checksum, S3Encryption, S3Location, S3Sink,
     },

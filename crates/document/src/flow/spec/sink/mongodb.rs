@@ -125,7 +125,7 @@ impl SinkSettings for MongoDbSink {
     }
 
     fn routed_sink(&self, index: usize) -> Option<Sink> {
-        let ListedCollection { collection, only: _, fields, on_conflict, key, newer_by } =
+        let ListedCollection { collection, each: _, only: _, fields, on_conflict, key, newer_by } =
             self.collections.get(index)?.clone();
         let (url, collections) = (self.url.clone(), Box::default());
         Some(Sink::MongoDb(MongoDbSink { url, collection, collections, fields, on_conflict, key, newer_by, ..*self }))

@@ -125,7 +125,7 @@ impl SinkSettings for Postgres {
     }
 
     fn routed_sink(&self, index: usize) -> Option<Sink> {
-        let ListedTable { table, only: _, columns, add_columns, on_conflict, key, newer_by, empty_as_null } =
+        let ListedTable { table, each: _, only: _, columns, add_columns, on_conflict, key, newer_by, empty_as_null } =
             self.tables.get(index)?.clone();
         let (add_columns, empty_as_null) = (add_columns || self.add_columns, empty_as_null || self.empty_as_null);
         let (url, tables) = (self.url.clone(), Box::default());

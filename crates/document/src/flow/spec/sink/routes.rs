@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::{Conflicts, Sink, Table};
-use crate::flow::spec::{Column, Document, MAX_COLUMNS, MAX_WHERE_CONDITIONS, ProblemList, Spec, SpecProblem, Values};
+use crate::flow::spec::{
+    Codec, Column, Document, Each, MAX_COLUMNS, MAX_WHERE_CONDITIONS, Ndjson, ProblemList, Spec, SpecProblem, Values,
+};
 
 /// Maximum number of entries in a sink's `tables` or `collections`.
 pub const MAX_ROUTES: usize = 32;
@@ -19,6 +21,8 @@ static ENTIRE_RECORD: Column = Column::At(String::new());
 pub struct TableRoute<'s> {
     /// The table that gets the matching records.
     pub table: Table<'s>,
+    /// The entry's `each`.
+    pub each: Option<&'s Each>,
     /// The entry's `where`.
     pub conditions: &'s BTreeMap<String, Values>,
     /// How the table handles a row whose key is already stored.
@@ -46,6 +50,12 @@ impl RowColumn<'_> {
 }
 
 impl<'s> TableRoute<'s> {
+    /// Returns the codec that selects the table's records from a message, if the table has its own `each`.
+    pub fn codec(self, outer: &Codec) -> Option<Codec> {
+        let nested = outer.nested(self.each?)?;
+        Some(Codec::Ndjson(Ndjson { position: None, only: self.conditions.clone(), parse_json: [].into(), ..nested }))
+    }
+
     /// Iterates over the table's columns, of which there is at least one.
     pub fn columns(self) -> impl Iterator<Item = RowColumn<'s>> {
         let Table { name: table, columns, empty_as_null } = self.table;
@@ -115,6 +125,8 @@ impl Sink {
                 let fix = "use one entry, and list the accepted values in its `where`";
                 problems.add(format!("{entry}.{noun}"), format!("{name:?} is listed twice; {fix}"));
             }
+            let nested = check_each(route, &format!("{entry}.each"), document, problems);
+            let document = nested.as_ref().unwrap_or(document);
             check_conditions(route, &format!("{entry}.where"), document, problems);
 
             let mut own = ProblemList::default();
@@ -152,6 +164,16 @@ impl Sink {
     }
 }
 
+/// Returns the document in which the table's pointers are checked, if the table has its own `each`.
+fn check_each(route: TableRoute<'_>, path: &str, document: &Document, problems: &mut ProblemList) -> Option<Document> {
+    route.each?.check(path, problems);
+    let Some(codec) = document.codec.nested(route.each?) else {
+        problems.add(path, "requires the codec ndjson");
+        return None;
+    };
+    Some(Document { codec: Codec::Ndjson(codec), ..document.clone() })
+}
+
 fn check_conditions(route: TableRoute<'_>, path: &str, document: &Document, problems: &mut ProblemList) {
     if route.conditions.len() > MAX_WHERE_CONDITIONS {
         return problems.add(path, format!("has more than {MAX_WHERE_CONDITIONS} conditions"));
@@ -174,17 +196,21 @@ impl Document {
 
 impl Spec {
     /// Returns one flow for each of the sink's tables, in order. It writes only to that table, and lacks the table's
-    /// `where`. A flow without routes is returned unchanged.
+    /// `where` unless the table has its own `each`. A flow without routes is returned unchanged.
     pub fn each_table(&self) -> Vec<Spec> {
         if !self.sink.has_routes() {
             return vec![self.clone()];
         }
         // A table's key must recognise the repeats of a second connection only if the flow leaves them to its tables.
         let continuity = self.continuity.as_ref().filter(|_| self.sink.skips_conflicts());
-        let with_sink = |sink| Spec {
-            document: Document { sink, continuity: continuity.cloned(), ..self.document().clone() }.into(),
-            on_lease_loss: self.on_lease_loss,
+        let with_sink = |(sink, route): (Sink, TableRoute<'_>)| {
+            let mut document = Document { sink, continuity: continuity.cloned(), ..self.document().clone() };
+            if let Some(codec) = route.codec(&self.codec) {
+                document.codec = codec;
+            }
+            Spec { document: document.into(), on_lease_loss: self.on_lease_loss }
         };
-        (0..).map_while(|index| self.sink.settings().routed_sink(index)).map(with_sink).collect()
+        let sinks = (0..).map_while(|index| self.sink.settings().routed_sink(index));
+        sinks.zip(self.sink.routes()).map(with_sink).collect()
     }
 }
