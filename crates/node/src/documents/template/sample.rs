@@ -5,7 +5,12 @@ use tenure_document::{
     flow::{Document, Spec, spec::SpecProblem},
 };
 
-use super::{FieldKind, Shape, Template, Value, are_nested, diagnosis, problem};
+use super::{
+    Template,
+    flow::{FlowTemplate, Shape, problem},
+    place::FieldKind,
+};
+use crate::documents::{diagnosis, recovery::are_nested, tree::Value};
 
 /// The flow that a template produces when each placeholder is filled with its default or with a sample value.
 #[derive(Debug)]
@@ -22,7 +27,7 @@ impl SampleFlow {
     /// # Errors
     /// Fails if the template is invalid, or if the sample values do not make a valid flow.
     pub fn of(catalog: &CatalogDocument) -> Result<SampleFlow, Vec<SpecProblem>> {
-        let mut template = Template::new(catalog)?;
+        let mut template = Template::new(catalog)?.flow;
         let rejected = template.sample_spec().err().unwrap_or_default();
         let mut from_rows = Vec::new();
         for part in &mut template.parts {
@@ -44,7 +49,7 @@ impl SampleFlow {
     }
 }
 
-impl Template {
+impl FlowTemplate {
     fn sample_spec(&self) -> Result<Spec, Vec<SpecProblem>> {
         let read = self.tree(None).and_then(|tree| diagnosis::read::<Document>(&tree));
         let document = read.map_err(|fault| vec![problem(&self.parts[fault.spot.line].path, &fault.message)])?;

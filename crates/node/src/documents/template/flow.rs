@@ -1,0 +1,188 @@
+//! The template of one flow document. Values are inserted into the parsed document, not into its text. A row therefore
+//! cannot add a key, and values need no quoting.
+
+use tenure_document::{
+    catalog::{TemplatePiece, TemplateValue},
+    flow::{
+        Document,
+        spec::{self, SpecProblem},
+    },
+};
+
+use super::{
+    place::{self, FieldKind},
+    row::{Row, is_within},
+    slot::{self, Slot},
+};
+use crate::documents::{
+    checked, diagnosis,
+    location::{LineColumn, LocatedError},
+    recovery::{self, Recovered, Search},
+    tree::{TreeKey, TreeNode, Value},
+};
+
+/// A parsed flow document with placeholders.
+#[derive(Debug)]
+pub(super) struct FlowTemplate {
+    /// The values in the template's tree, starting with the root. A document built from the template reports each
+    /// value's index in this list as its line number. An error in the document can thus be traced back to a path in the
+    /// template.
+    pub(super) parts: Vec<Part>,
+}
+
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) path: String,
+    pub(super) shape: Shape,
+}
+
+#[derive(Debug)]
+pub(super) enum Shape {
+    Fixed(Value),
+    Slot(Slot),
+    List(Vec<usize>),
+    Map(Vec<(String, usize)>),
+}
+
+impl FlowTemplate {
+    /// Parses as much of the template as possible. A value with an error is replaced by null.
+    pub(super) fn parse(flow: &TemplateValue, secrets: &[String], problems: &mut Vec<SpecProblem>) -> FlowTemplate {
+        let mut template = FlowTemplate { parts: Vec::new() };
+        template.add(flow, &[], secrets, problems);
+        template
+    }
+
+    /// Fills the template with sample values, and returns the errors in the resulting flow: first those about unknown
+    /// keys, and then all others.
+    pub(super) fn problems_with_samples(&self, search: Search) -> (Vec<SpecProblem>, Vec<SpecProblem>) {
+        let located = |fault: &LocatedError| problem(&self.parts[fault.spot.line].path, &fault.message);
+        let tree = match self.tree(None) {
+            Ok(tree) => tree,
+            Err(fault) => return (Vec::new(), vec![located(&fault)]),
+        };
+        let Recovered { value, faults, repairs } = recovery::read(&tree, search);
+        let (unknown_keys, faults): (Vec<_>, Vec<_>) =
+            faults.iter().partition(|fault| repairs.unknown_keys.iter().any(|(it, _)| it == *fault));
+        let is_of_rows = |path: &str| {
+            let within = |own: &str| own == path || own.strip_suffix(".at") == Some(path);
+            self.slots().any(|(own, slot)| slot.place != FieldKind::Id && within(own))
+        };
+        let problems = value.and_then(|document| checked(document).err()).unwrap_or_default();
+        let problems = problems.iter().filter(|it| !is_of_rows(&it.path) && !repairs.may_explain(it));
+        let others = faults.into_iter().map(located).chain(problems.map(|it| problem(&it.path, &it.message)));
+        (unknown_keys.into_iter().map(located).collect(), others.collect())
+    }
+
+    pub(super) fn document(&self, row: &Row<'_>) -> Result<Document, SpecProblem> {
+        let located =
+            |LocatedError { spot, message }| SpecProblem { path: self.parts[spot.line].path.clone(), message };
+        self.tree(Some(row)).and_then(|tree| diagnosis::read(&tree)).map_err(located)
+    }
+
+    pub(super) fn tree(&self, row: Option<&Row<'_>>) -> Result<TreeNode, LocatedError> {
+        Ok(self.node(0, row)?.unwrap_or(TreeNode { spot: spot(0), value: Value::Null }))
+    }
+
+    /// Builds the document tree for the template value at index `part`. Returns `None` if the value and its key must be
+    /// left out of the document.
+    fn node(&self, part: usize, row: Option<&Row<'_>>) -> Result<Option<TreeNode>, LocatedError> {
+        let here = spot(part);
+        let entry = |name: &str, node: TreeNode| (TreeKey { name: name.to_owned(), spot: node.spot }, node);
+        let value = match &self.parts[part].shape {
+            Shape::Fixed(value) => value.clone(),
+            Shape::List(items) => Value::List(
+                items.iter().filter_map(|item| self.node(*item, row).transpose()).collect::<Result<_, _>>()?,
+            ),
+            Shape::Map(entries) => {
+                let mut filled = Vec::with_capacity(entries.len());
+                for (name, part) in entries {
+                    filled.extend(self.node(*part, row)?.map(|node| entry(name, node)));
+                }
+                Value::Map(filled)
+            }
+            Shape::Slot(slot) => match slot.fill(row).map_err(|message| LocatedError { spot: here, message })? {
+                None => return Ok(None),
+                Some(text) if slot.place == FieldKind::Param => {
+                    let kind = if slot.is_secret { "value" } else { "text" };
+                    Value::Map(vec![entry(kind, TreeNode { spot: here, value: Value::Text(text) })])
+                }
+                Some(text) => Value::Untyped(text),
+            },
+        };
+        Ok(Some(TreeNode { spot: here, value }))
+    }
+
+    pub(super) fn slots(&self) -> impl Iterator<Item = (&str, &Slot)> {
+        self.parts.iter().filter_map(|part| match &part.shape {
+            Shape::Slot(slot) => Some((part.path.as_str(), slot)),
+            Shape::Fixed(_) | Shape::List(_) | Shape::Map(_) => None,
+        })
+    }
+
+    /// Returns whether the template contains `${lower(column)}`.
+    pub(super) fn lowers(&self, column: &str) -> bool {
+        let mut pieces = self.slots().flat_map(|(_, slot)| &slot.pieces);
+        pieces.any(|piece| matches!(piece, TemplatePiece::Column { name, is_lowered: true, .. } if name == column))
+    }
+
+    pub(super) fn id(&self) -> Option<&Slot> {
+        self.slots().map(|(_, slot)| slot).find(|slot| slot.place == FieldKind::Id)
+    }
+
+    /// Adds the value at `path` and all of its children to `parts`. Returns the index of the value in `parts`.
+    fn add(&mut self, value: &TemplateValue, path: &[&str], secrets: &[String], wrong: &mut Vec<SpecProblem>) -> usize {
+        let (number, name) = (self.parts.len(), path.join("."));
+        if path.last().is_some_and(|key| key.contains("${")) {
+            wrong.push(problem(&name, "a key cannot contain a column"));
+        }
+        self.parts.push(Part { path: name.clone(), shape: Shape::Fixed(Value::Null) });
+        let mut inner = |key: &str, value| self.add(value, &[path, &[key]].concat(), secrets, wrong);
+        let shape = match value {
+            TemplateValue::Map(all) => {
+                Ok(Shape::Map(all.iter().map(|(key, it)| (key.clone(), inner(key, it))).collect()))
+            }
+            TemplateValue::List(all) => {
+                Ok(Shape::List(all.iter().zip(0..).map(|(it, at)| inner(&format!("{at}"), it)).collect()))
+            }
+            TemplateValue::Scalar(scalar) => shape_of(scalar, path, secrets),
+        };
+        match shape {
+            Ok(shape) => self.parts[number].shape = shape,
+            Err(why) => wrong.push(problem(&name, &why)),
+        }
+        number
+    }
+}
+
+fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<Shape, String> {
+    let pieces = match scalar {
+        spec::Value::Text(text) => TemplatePiece::parse(text)?,
+        spec::Value::Null => return Ok(Shape::Fixed(Value::Null)),
+        spec::Value::Bool(truth) => return Ok(Shape::Fixed(Value::Bool(*truth))),
+        spec::Value::Number(number) => {
+            let whole = number.as_u64().map(Value::Uint).or(number.as_i64().map(Value::Int));
+            return Ok(Shape::Fixed(whole.or(number.as_f64().map(Value::Float)).unwrap_or(Value::Null)));
+        }
+    };
+    if let [TemplatePiece::Text(text)] = pieces.as_slice() {
+        return Ok(Shape::Fixed(Value::Text(text.clone())));
+    }
+    let place = FieldKind::of(path)?;
+    let secret = slot::columns(&pieces).find(|column| secrets.iter().any(|secret| is_within(column, secret)));
+    if let (Some(column), FieldKind::Id | FieldKind::Plain) = (secret, place) {
+        return Err(format!(
+            "{column} is a secret and would be visible here; secrets are allowed only in `params` and `{{ \
+             value: }}`"
+        ));
+    }
+    Ok(Shape::Slot(Slot { is_secret: secret.is_some(), pieces, place, sample: place::sample(path) }))
+}
+
+fn spot(part: usize) -> LineColumn {
+    LineColumn { line: part, column: 1, width: 1 }
+}
+
+/// Builds a catalog error for the given path within the template.
+pub(super) fn problem(path: &str, message: &str) -> SpecProblem {
+    SpecProblem { path: format!("flow.{path}").trim_end_matches('.').to_owned(), message: message.to_owned() }
+}
