@@ -22,6 +22,7 @@ use crate::{
 
 /// The additions to flow documents that do not belong to one source, codec or sink.
 const ADDED: Additions = &[
+    ("params.*.[]", Release(0, 5, 0)),
     ("continuity.repeats", Release(0, 5, 0)),
     ("continuity.settle", Release(0, 5, 0)),
     ("sink.*.newer_by with continuity without codec.*.position.order", Release(0, 5, 0)),
@@ -280,5 +281,14 @@ mod tests {
         for absent in ["sink.postgres", "path", "sink.sqlite.path.x", "codec.ndjson.position./seq.x", "sink.*.*.at"] {
             assert!(!has(absent), "{absent}");
         }
+    }
+
+    #[test]
+    fn a_list_parameter_needs_release_0_5() {
+        let mut flow = sqlite(json!({}));
+        flow.params = serde_json::from_value(json!({ "symbols": ["a"] })).unwrap();
+        assert_eq!(needed(&flow, Release(0, 4, 0)), Release(0, 5, 0));
+        flow.params = serde_json::from_value(json!({ "symbols": "[a]" })).unwrap();
+        assert_eq!(needed(&flow, Release(0, 4, 0)), Release::default());
     }
 }

@@ -39,6 +39,8 @@ pub(crate) struct PlaceholderValues {
     /// The names of the parameters whose values may come from a catalog row. These values are untrusted. They are
     /// escaped whenever their placeholder is inside double quotes or inside JSON.
     pub(crate) opaque: Vec<String>,
+    /// The parameters that are lists. `params` has their joined items.
+    pub(crate) lists: BTreeMap<String, MessageValue>,
     /// The values that steps have saved. If several have the same name, the last one applies.
     pub(crate) saved: Vec<SavedValue>,
     /// The login that `saved` comes from, if the flow keeps it for later requests.
@@ -61,6 +63,8 @@ impl PlaceholderValues {
         let text = self.value(name)?;
         Some(if name == "position" || !self.params.contains_key(name) {
             MessageValue::Upstream(text)
+        } else if let Some(list) = self.lists.get(name) {
+            list.clone()
         } else if self.opaque.iter().any(|opaque| opaque == name) {
             MessageValue::Opaque(text)
         } else {
@@ -127,17 +131,21 @@ pub(crate) fn fixed_values(
     secrets: &SourceSecrets,
     position: Option<&Position>,
 ) -> Result<PlaceholderValues, Reason> {
-    let (mut params, mut opaque) = (BTreeMap::new(), Vec::new());
+    let (mut params, mut opaque, mut lists) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
     for (name, param) in &document.params {
         if let Some(text) = param.text() {
             params.insert(name.clone(), secrets.resolve(text)?);
+        }
+        if let Some(list) = param.items().map(MessageValue::list) {
+            params.insert(name.clone(), list.text().to_owned());
+            lists.insert(name.clone(), list);
         }
         if matches!(param.text(), None | Some(Text::Literal { .. } | Text::Secret(Secret::Value(_)))) {
             opaque.push(name.clone());
         }
     }
     let session = document.codec.position().is_some_and(|it| it.session().is_some()).then(String::new);
-    let mut values = PlaceholderValues { session, params, opaque, ..PlaceholderValues::default() };
+    let mut values = PlaceholderValues { session, params, opaque, lists, ..PlaceholderValues::default() };
     values.set_position(position);
     Ok(values)
 }
@@ -246,5 +254,20 @@ mod tests {
     async fn the_error_for_an_undecodable_hmac_key_names_the_field_but_not_the_value() {
         let detail = values(json!({ "sign": hmac("hunter2!", Some("base64"), "x", "hex") })).await.unwrap_err().detail;
         assert!(detail.starts_with("params.sign.hmac.key is not in") && !detail.contains("hunter2"), "{detail}");
+    }
+
+    #[tokio::test]
+    async fn a_list_parameter_is_an_array_in_a_message_and_is_joined_in_a_url_or_a_header() {
+        let url = "http://h/{s}?s={s}";
+        let flow = json!({ "id": "a", "params": { "s": ["BTC/USD", "a&b=c", 7] }, "source": { "http": { "url": url } },
+                           "codec": { "lines": {} }, "sink": { "stdout": {} } });
+        let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
+        let secrets = SourceSecrets::of(&spec).await.unwrap();
+        let values = fixed_values(&spec, &secrets, None).unwrap();
+        assert_eq!(values.step(r#"{"s":{s}}"#, "").unwrap(), r#"{"s":["BTC/USD","a&b=c",7]}"#);
+        let uri = crate::request::uri(&spec, url, |name| values.value(name)).unwrap();
+        assert_eq!(uri.to_string(), "http://h/BTC%2FUSD,a%26b%3Dc,7?s=BTC%2FUSD,a%26b%3Dc,7");
+        let headers = BTreeMap::from([("x".to_owned(), Text::Plain("{s}".to_owned()))]);
+        assert_eq!(crate::request::headers(&headers, &values, &secrets).unwrap()[0].1, "BTC/USD,a&b=c,7");
     }
 }

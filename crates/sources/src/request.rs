@@ -7,7 +7,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tenure_document::flow::{
     Reason,
     reason::Code,
-    spec::{Document, Param, Text, fill, leading},
+    spec::{Document, ITEM_SEPARATOR, Param, Text, fill, leading},
 };
 use tenure_pipeline::source::SourceSecrets;
 use tenure_system::percent;
@@ -26,6 +26,8 @@ const DOT_SEGMENT: &str = "the position or a parameter makes a segment of the pa
 ///
 /// - The value is a parameter that is not a secret.
 /// - The placeholder is at the very start of the URL.
+///
+/// The items of a list are encoded separately, so the commas between them stay.
 ///
 /// Fails if an encoded value makes a segment of the path `.` or `..`. Servers resolve such a segment even if its dots
 /// are percent-encoded.
@@ -47,9 +49,14 @@ fn filled(
     encode: fn(&str) -> String,
 ) -> Result<Uri, InvalidUri> {
     let encode_value = |name: &str| {
-        let is_part = !matches!(name, "position" | "session")
-            && matches!(document.params.get(name), Some(Param::Text(Text::Plain(_))));
-        value(name).map(|value| if is_part { value } else { encode(&value) })
+        let value = value(name)?;
+        Some(match document.params.get(name).filter(|_| !matches!(name, "position" | "session")) {
+            Some(Param::Text(Text::Plain(_))) => value,
+            Some(Param::List(_)) => {
+                Vec::from_iter(value.split(ITEM_SEPARATOR).map(encode)).join(&ITEM_SEPARATOR.to_string())
+            }
+            Some(Param::Text(Text::Literal { .. } | Text::Secret(_)) | Param::Login(_)) | None => encode(&value),
+        })
     };
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
     let (beginning, rest) = begun.unwrap_or((String::new(), url));

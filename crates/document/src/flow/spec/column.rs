@@ -149,6 +149,9 @@ impl Column {
         }
         match self.param().map(|name| (name, document.params.get(name))) {
             Some((name, None)) => problems.add(path, format!("there is no parameter {name}; add it under params")),
+            Some((name, Some(param))) if param.items().is_some() => {
+                problems.add(path, format!("the parameter {name} is a list; store a field of the record instead"))
+            }
             Some((name, Some(param))) if param.plain().is_none() => {
                 problems.add(path, format!("the parameter {name} is a secret, and cannot be stored in a column"))
             }

@@ -9,6 +9,7 @@ mod input_format;
 mod keys;
 mod login;
 mod param;
+mod param_list;
 mod pool;
 mod problems;
 mod secret;
@@ -30,6 +31,7 @@ pub use input_format::InputFormat;
 pub use login::{BinaryEncoding, ClientAuth, HmacLogin, LoginParam, OAuth2Login};
 pub use messages::{AnswerAction, AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step};
 pub use param::{CLOCK_PLACEHOLDERS, Param, REFRESH_URL_PARAM};
+pub use param_list::{ITEM_SEPARATOR, ParamItem};
 pub use pool::DocumentPool;
 use schemars::JsonSchema;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
@@ -83,11 +85,12 @@ pub struct Document {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Named values. Use one as `{name}` in a source's `url`, `headers` and outgoing messages, or as `{ param: NAME }`
-    /// in a sink's columns. A value is a string, `{ text: TEXT }` or a secret. Use `{ text: TEXT }` for text that must
-    /// be escaped or percent-encoded. The secrets `{ env: NAME }` and `{ file: PATH }` are read on the node that runs
-    /// the flow. The secret `{ value: SECRET }` is stored sealed (encrypted). `{ oauth2: ... }` is an access token, and
-    /// `{ hmac: ... }` is a signature. `{now}` and `{now_ms}` need no parameter: they are the time of the connection or
-    /// request, in seconds and in milliseconds since 1970. Default: none.
+    /// in a sink's columns. A value is a string, a list, `{ text: TEXT }` or a secret. A list is inserted as an array
+    /// into JSON, and joined with commas anywhere else. Use `{ text: TEXT }` for text that must be escaped or percent-
+    /// encoded. The secrets `{ env: NAME }` and `{ file: PATH }` are read on the node that runs the flow. The secret
+    /// `{ value: SECRET }` is stored sealed (encrypted). `{ oauth2: ... }` is an access token, and `{ hmac: ... }` is a
+    /// signature. `{now}` and `{now_ms}` need no parameter: they are the time of the connection or request, in seconds
+    /// and in milliseconds since 1970. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub params: BTreeMap<String, Param>,
     /// The source that the feed is read from.

@@ -5,12 +5,15 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{
     Deserialize, Deserializer, Serialize,
-    de::{Error as _, MapAccess, Visitor, value::MapAccessDeserializer},
+    de::{
+        Error as _, MapAccess, SeqAccess, Visitor,
+        value::{MapAccessDeserializer, SeqAccessDeserializer},
+    },
 };
 
 use super::{
-    ControlMessages, Document, Hello, HmacLogin, LoginParam, LoginRequest, OAuth2Login, ProblemList, Sealed, Secret,
-    Text, placeholders,
+    ControlMessages, Document, Hello, HmacLogin, LoginParam, LoginRequest, OAuth2Login, ParamItem, ProblemList, Sealed,
+    Secret, Text, placeholders,
 };
 
 /// The placeholders for the current time, in seconds and in milliseconds since 1970. A parameter with the same name
@@ -19,7 +22,7 @@ pub const CLOCK_PLACEHOLDERS: [&str; 2] = ["now", "now_ms"];
 /// The name of the secret that is the URL of a dataspace transfer's refresh endpoint.
 pub const REFRESH_URL_PARAM: &str = "dps.refresh_endpoint";
 
-/// The value of a parameter: a string, a secret or a login.
+/// The value of a parameter: a string, a secret, a login or a list.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Param {
@@ -27,6 +30,9 @@ pub enum Param {
     Text(Text),
     /// A credential that the node obtains or computes when it connects.
     Login(LoginParam),
+    /// A list, such as `[AAPL, MSFT]`. It is inserted as an array where JSON expects a value, and joined with commas
+    /// anywhere else. Each item is escaped or percent-encoded.
+    List(Vec<ParamItem>),
 }
 
 impl From<Text> for Param {
@@ -36,12 +42,17 @@ impl From<Text> for Param {
 }
 
 impl Param {
-    /// Returns the string or the secret, unless the parameter is a login.
+    /// Returns the string or the secret, unless the parameter is a login or a list.
     pub fn text(&self) -> Option<&Text> {
         if let Param::Text(text) = self { Some(text) } else { None }
     }
 
-    /// Returns the value, unless the parameter is a secret or a login.
+    /// Returns the items, if the parameter is a list.
+    pub fn items(&self) -> Option<&[ParamItem]> {
+        if let Param::List(items) = self { Some(items) } else { None }
+    }
+
+    /// Returns the value, unless the parameter is a secret, a login or a list.
     pub fn plain(&self) -> Option<&str> {
         self.text()?.plain()
     }
@@ -56,6 +67,7 @@ impl Param {
         match self {
             Param::Text(text) => text.visit_secret(name, visit),
             Param::Login(login) => login.visit_secrets(&mut |field, secret| visit(&format!("{name}.{field}"), secret)),
+            Param::List(_) => (),
         }
     }
 }
@@ -65,7 +77,7 @@ impl Document {
     pub fn logins(&self) -> impl Iterator<Item = (&str, &LoginParam)> {
         self.params.iter().filter_map(|(name, param)| match param {
             Param::Login(login) => Some((name.as_str(), login)),
-            Param::Text(_) => None,
+            Param::Text(_) | Param::List(_) => None,
         })
     }
 
@@ -143,6 +155,10 @@ impl<'de> Deserialize<'de> for Param {
 
             fn visit_str<E>(self, text: &str) -> Result<Param, E> {
                 Ok(Text::Plain(text.to_owned()).into())
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Param, A::Error> {
+                Vec::deserialize(SeqAccessDeserializer::new(items)).map(Param::List)
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Param, A::Error> {
@@ -248,5 +264,14 @@ mod tests {
         assert!(problems(serde_json::from_value(flow.clone()).unwrap()).contains("cannot be stored in a column"));
         flow["source"]["http"]["headers"] = json!({ "x": hmac("x") });
         assert!(serde_json::from_value::<Document>(flow).is_err());
+    }
+
+    #[test]
+    fn a_list_parameter_cannot_be_stored_in_a_column_or_start_a_url() {
+        let with_url = |url: &str| document(json!({ "p": ["http://h/"] }), json!({ "http": { "url": url } }));
+        assert!(problems(with_url("{p}")).contains("must start with http://"));
+        let mut flow = json!(with_url("http://h/{p}"));
+        flow["sink"] = json!({ "sqlite": { "path": "f", "table": "t", "columns": { "c": { "param": "p" } } } });
+        assert!(problems(serde_json::from_value(flow).unwrap()).contains("the parameter p is a list"));
     }
 }

@@ -91,6 +91,13 @@ pub enum MessageValue {
     Upstream(String),
     /// A JSON value from the upstream. It keeps its type where JSON expects a value, and is text anywhere else.
     Json(String),
+    /// A parameter that is a list.
+    List {
+        /// The items with commas between them. This text is escaped inside double quotes.
+        joined: String,
+        /// The JSON array, which is inserted where JSON expects a value.
+        json: String,
+    },
 }
 
 impl MessageValue {
@@ -100,7 +107,8 @@ impl MessageValue {
             MessageValue::Plain(text)
             | MessageValue::Opaque(text)
             | MessageValue::Upstream(text)
-            | MessageValue::Json(text) => text,
+            | MessageValue::Json(text)
+            | MessageValue::List { joined: text, .. } => text,
         }
     }
 }
@@ -148,6 +156,8 @@ pub fn fill_message(
             MessageValue::Plain(text) => (text, makes_json),
             MessageValue::Opaque(text) => (text, quoted || is_in_json),
             MessageValue::Upstream(text) => (text, is_structured),
+            MessageValue::List { json, .. } if !quoted && (is_in_json || is_json(&shape)) => (json, false),
+            MessageValue::List { joined, .. } => (joined, quoted),
             MessageValue::Json(text) => {
                 // JSON has line breaks only between its tokens.
                 let text = text.replace(['\r', '\n'], " ");
