@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    catalog::CatalogDocument,
+    catalog::{CatalogDocument, TemplateValue},
     flow::{Document, spec::SINK_FEATURES},
 };
 
@@ -42,10 +42,13 @@ impl Features {
 
     /// Returns the features that a node needs to run the flows of a catalog.
     pub fn of_catalog(document: &CatalogDocument) -> Features {
-        let sections = ["source", "sink"].map(|key| document.flow.get(key));
-        let ndjson = document.flow.get("codec").and_then(|codec| codec.get("ndjson"));
-        let is_used = |name: &&str| sections.iter().chain([&ndjson]).flatten().any(|it| it.get(name).is_some());
-        Features::named(all_names().filter(is_used))
+        let of_template = |flow: &TemplateValue| {
+            let sections = ["source", "sink"].map(|key| flow.get(key));
+            let ndjson = flow.get("codec").and_then(|codec| codec.get("ndjson"));
+            let is_used = |name: &&str| sections.iter().chain([&ndjson]).flatten().any(|it| it.get(name).is_some());
+            Features::named(all_names().filter(is_used))
+        };
+        Features(document.flows().iter().fold(0, |bits, flow| bits | of_template(flow).0))
     }
 
     /// Returns the names, with the sources first.
@@ -106,5 +109,13 @@ mod tests {
         let flow = json!({ "labels": { "nats": "x" }, "source": { "mqtt": {} }, "sink": { "mongodb": {} } });
         let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": flow });
         assert_eq!(Features::of_catalog(&serde_json::from_value(catalog).unwrap()).to_string(), "mqtt");
+    }
+
+    #[test]
+    fn a_catalog_needs_the_build_features_of_all_its_templates() {
+        let templates = ["mqtt", "nats"].map(|kind| json!({ "flow": { "source": { kind: {} } } }));
+        let catalog =
+            json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": {}, "templates": templates });
+        assert_eq!(Features::of_catalog(&serde_json::from_value(catalog).unwrap()).to_string(), "mqtt,nats");
     }
 }

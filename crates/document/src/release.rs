@@ -30,6 +30,9 @@ const ADDED: Additions = &[
     ("continuity with source.*.answers.[].then.store", Release(0, 5, 0)),
 ];
 
+/// The additions to the fields of a catalog document itself. Its templates are checked like flow documents.
+pub const ADDED_TO_CATALOGS: Additions = &[("each", Release(0, 5, 0)), ("templates", Release(0, 5, 0))];
+
 /// All [additions](Additions) to flow documents, oldest first. Each connector lists its own.
 pub static LATER: LazyLock<Vec<(&str, Release)>> = LazyLock::new(|| {
     let connectors = [Source::ALL, Codec::ALL, Sink::ALL].into_iter().flatten().map(|info| info.added);
@@ -58,14 +61,25 @@ pub fn unread<'n>(document: &Document, nodes: impl Iterator<Item = (&'n NodeName
     unread_among(&LATER, document, nodes)
 }
 
-/// Returns the first part of a catalog's template that any of `nodes` cannot read. Every server must be able to read
+/// Returns the first part of a catalog that any of `nodes` cannot read. Every server must be able to read
 /// the catalog, because any of them may have to process it. Sealed values in the template are not inspected, so pass
 /// the document with its secrets decrypted where possible.
 pub fn unread_catalog<'n>(
     document: &CatalogDocument,
     nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
 ) -> Option<Unread> {
-    unread_among(&LATER, &document.flow, nodes)
+    unread_catalog_among(&LATER, document, nodes)
+}
+
+/// Like [`unread_catalog`], for the given `additions` to flow documents.
+pub fn unread_catalog_among<'n>(
+    additions: Additions,
+    document: &CatalogDocument,
+    nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
+) -> Option<Unread> {
+    let nodes = Vec::from_iter(nodes);
+    let in_templates = || document.flows().iter().find_map(|flow| unread_among(additions, flow, nodes.iter().copied()));
+    unread_among(ADDED_TO_CATALOGS, document, nodes.iter().copied()).or_else(in_templates)
 }
 
 /// Returns the oldest release that can read the entire document. As a shortcut, returns `Release::default()` if the
@@ -75,7 +89,7 @@ pub fn needed(document: &Document, known: Release) -> Release {
 }
 
 /// Like [`unread`], for the given `additions`, and for either a document or a template.
-pub fn unread_among<'n>(
+fn unread_among<'n>(
     additions: Additions,
     document: &impl Serialize,
     nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
@@ -290,5 +304,26 @@ mod tests {
         assert_eq!(needed(&flow, Release(0, 4, 0)), Release(0, 5, 0));
         flow.params = serde_json::from_value(json!({ "symbols": "[a]" })).unwrap();
         assert_eq!(needed(&flow, Release(0, 4, 0)), Release::default());
+    }
+
+    #[test]
+    fn the_new_fields_of_a_catalog_are_refused_beside_release_0_4() {
+        let node = NodeName::new("n1").unwrap();
+        for (field, value) in [("each", json!("/feeds")), ("templates", json!([{ "flow": {} }]))] {
+            let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": {}, field: value });
+            let catalog: CatalogDocument = serde_json::from_value(catalog).unwrap();
+            let place = |version| unread_catalog(&catalog, [(&node, version)].into_iter()).map(|it| it.place);
+            assert_eq!([place("0.4.0"), place("0.5.0")], [Some(field), None]);
+        }
+    }
+
+    #[test]
+    fn a_new_field_is_found_in_any_template_of_a_catalog() {
+        let templates = json!([{ "flow": {} }, { "flow": { "sink": { "sqlite": { "on_conflict": "skip" } } } }]);
+        let catalog =
+            json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": {}, "templates": templates });
+        let (catalog, node) = (serde_json::from_value(catalog).unwrap(), NodeName::new("n1").unwrap());
+        let unread = unread_catalog_among(ADDITIONS, &catalog, [(&node, "1.1.0")].into_iter());
+        assert_eq!(unread.map(|it| it.place), Some("sink.sqlite.on_conflict"));
     }
 }

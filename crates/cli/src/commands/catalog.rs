@@ -194,10 +194,9 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
         if client.format == Format::Table {
             checked.print_diff()?;
             positions::print(&Vec::from_iter(checked.positions()))?;
-            if let Some(text) = SampleFlow::of(&found.document)
-                .ok()
-                .and_then(|sample| sample.spec.each_table().iter().find_map(|flow| flow.shared_key_note()))
-            {
+            let samples = SampleFlow::all(&found.document).unwrap_or_default();
+            let shared_key = |sample: &SampleFlow| sample.spec.each_table().iter().find_map(|it| it.shared_key_note());
+            if let Some(text) = samples.iter().find_map(shared_key) {
                 note(&format!("catalog {}: {text}", found.document.catalog.as_str()));
             }
         }

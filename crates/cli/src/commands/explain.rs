@@ -71,7 +71,7 @@ impl Explain {
             lease_loss.into_iter().for_each(|lease_loss| explained.withdraw(lease_loss));
         }
         for found in &all.catalogs {
-            explained.push(catalog::explain_catalog(ask, &found.document)?);
+            explained.extend(catalog::explain_catalog(ask, &found.document)?);
         }
         match format {
             Format::Table => explained.iter().try_for_each(|one| show::line(one.text() + "\n")),

@@ -90,11 +90,13 @@ fn every_catalog_example_creates_a_flow_from_a_sample_row() {
     let text = read(page);
     let sources = text.lines().filter(|line| line.starts_with("| `{")).filter_map(|line| line.split('`').nth(1));
     all.extend(sources.map(|source| (page.to_owned(), format!("catalog: c\nfrom: {source}\nflow: {template}\n"))));
-    let row = r#"{"feed_id": 7, "customer": "acme", "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true}"#;
+    let row = r#"{"feed_id": 7, "customer": "acme", "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true,
+                  "slug": "acme", "feeds": [{"feed_id": 7, "protocol": "tcp", "host": "h"}]}"#;
     for (page, example) in all {
         let read = LoadedDocuments::from_text(&page, &example);
         assert_eq!(read.errors, [], "{example}");
-        let flow = Template::new(&read.catalogs[0].document).unwrap().fill(1, serde_json::from_str(row).unwrap());
+        let template = Template::new(&read.catalogs[0].document).unwrap();
+        let flow = template.fill(1, serde_json::from_str(row).unwrap()).next();
         assert!(flow.unwrap().unwrap().id.as_str().ends_with(".7"), "{example}");
     }
 }

@@ -2,7 +2,10 @@
 
 use serde::Serialize;
 use serde_json::Value;
-use tenure_document::flow::spec::{HIDDEN, HasSecrets};
+use tenure_document::{
+    catalog::CatalogDocument,
+    flow::spec::{HIDDEN, HasSecrets},
+};
 
 use super::{Catalog, ChangedFields, EarlierVersion};
 
@@ -54,13 +57,25 @@ impl FieldChange {
 pub fn restored_fields(catalog: &Catalog, target: &EarlierVersion) -> ChangedFields {
     let later = catalog.earlier.iter().filter(|it| it.version.number > target.version.number).map(|it| &it.document);
     let (later, old) = (later.chain([&catalog.document]), &target.document);
-    // Another list can change any field.
-    if later.clone().any(|new| (&new.from, &new.secrets) != (&old.from, &old.secrets)) {
+    let has_same_rows = |new: &CatalogDocument| {
+        (&new.from, &new.each, &new.secrets) == (&old.from, &old.each, &old.secrets)
+            && new.templates.iter().map(|it| &it.only).eq(old.templates.iter().map(|it| &it.only))
+    };
+    // Another list, or another choice of templates, can change any field.
+    if !later.clone().all(has_same_rows) {
         return ChangedFields::default();
     }
-    let changes = later.flat_map(|new| FieldChange::between(old, new));
+    let old = for_each_template(old);
+    let pairs = later.flat_map(|new| old.iter().zip(for_each_template(new)));
+    let changes = pairs.flat_map(|(old, new)| FieldChange::between(old, &new));
     // The catalog's own settings stay in the set, because an empty set would mean all fields.
     ChangedFields::of(changes.map(|it| it.field.strip_prefix("flow.").unwrap_or(&it.field).to_owned()))
+}
+
+/// Returns a copy of the catalog for each of its templates, in which `flow` is the complete template.
+fn for_each_template(document: &CatalogDocument) -> Vec<CatalogDocument> {
+    let shared = CatalogDocument { templates: Vec::new(), ..document.clone() };
+    document.flows().into_iter().map(|flow| CatalogDocument { flow: flow.into_owned(), ..shared.clone() }).collect()
 }
 
 fn compare(path: &str, old: Option<Part<'_>>, new: Option<Part<'_>>, changes: &mut Vec<FieldChange>) {
@@ -139,5 +154,23 @@ mod tests {
         assert_eq!(diff(&key(json!("MARKER1")), &one), json!([["params.key", "***", "***"]]));
         assert_eq!(diff(&one, &key(json!({ "env": "KEY" }))), json!([["params.key", "***", { "env": "KEY" }]]));
         assert!(!diff(&json!({}), &one).to_string().contains("MARKER"));
+    }
+
+    #[test]
+    fn a_rollback_restores_the_fields_that_have_changed_in_any_template() {
+        let document = |protocol: &str, hello: &str| -> CatalogDocument {
+            let tcp = json!({ "flow": { "source": { "tcp": { "hello": hello } } } });
+            let templates = json!([{ "where": { "protocol": protocol }, "flow": {} }, tcp]);
+            let catalog =
+                json!({ "catalog": "c", "from": { "exec": { "name": "x" } }, "flow": {}, "templates": templates });
+            serde_json::from_value(catalog).unwrap()
+        };
+        let restored = |next| {
+            let first = Catalog::new(document("ws", "a"), None);
+            let catalog = first.replaced(next, &CatalogSync::default(), Stamp::default(), None);
+            json!(restored_fields(&catalog, &catalog.earlier[0]))
+        };
+        assert_eq!(restored(document("ws", "b")), json!(["source.tcp.hello"]));
+        assert_eq!(restored(document("wss", "b")), json!([]));
     }
 }

@@ -11,7 +11,7 @@ use tenure_document::{
     catalog::CatalogDocument,
     flow::spec::Additions,
     id::NodeName,
-    release::{LATER, Release, unread_among},
+    release::{LATER, Release, unread_catalog_among},
 };
 
 use super::{Flow, catalog::Catalog};
@@ -67,7 +67,7 @@ impl Catalog {
 /// Returns the first release from `release` onwards that can read the catalog.
 fn first_reader(additions: Additions, release: Release, document: &CatalogDocument) -> Release {
     let (node, version) = (NodeName::new("reader").expect("`reader` is a valid node name"), release.to_string());
-    let unread = unread_among(additions, &document.flow, std::iter::once((&node, version.as_str())));
+    let unread = unread_catalog_among(additions, document, std::iter::once((&node, version.as_str())));
     unread.map_or(release, |unread| first_reader(additions, unread.since, document))
 }
 

@@ -1,5 +1,6 @@
 //! The catalog document, as the user writes it.
 
+mod choice;
 mod placeholder;
 mod template;
 
@@ -8,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::{placeholder::TemplatePiece, template::TemplateValue};
+pub use self::{choice::TemplateChoice, placeholder::TemplatePiece, template::TemplateValue};
 use crate::{
     flow::spec::{HasSecrets, Secret, Span, SpecProblem, Values},
     id::CatalogName,
@@ -32,6 +33,11 @@ pub struct CatalogDocument {
     /// Interval between the end of one read and the start of the next. Default: `30s`. Minimum: `1s`.
     #[serde(default = "half_a_minute")]
     pub every: Span,
+    /// A JSON pointer to an array of objects in each row, for example `/feeds`. Each object then counts as a row. In
+    /// placeholders, `where` and `secrets`, `^/column` refers to the row that contains the array. Default: the rows are
+    /// used as they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub each: Option<String>,
     /// Selects rows by column value, for example `{ enabled: true }`. Give each column one accepted value, or a list of
     /// them. A row is selected only if all of these columns match. `true` also matches `t`, `yes`, `y` and `1`.
     /// Default: all rows.
@@ -54,6 +60,10 @@ pub struct CatalogDocument {
     /// `${`. Build `id` from a column that never changes, because positions are stored by flow ID.
     #[schemars(with = "BTreeMap<String, serde_json::Value>")]
     pub flow: TemplateValue,
+    /// Alternatives that complete `flow`, for example one for each protocol. A row uses the first entry that it
+    /// matches, and a row that matches none is reported as bad. Default: `flow` is the complete template.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub templates: Vec<TemplateChoice>,
 }
 
 fn half_a_minute() -> Span {
@@ -268,10 +278,13 @@ impl RowSource {
 impl CatalogDocument {
     /// Validates everything except the template, and returns the problems found.
     pub fn problems(&self) -> Vec<SpecProblem> {
-        let mut all = Vec::new();
+        let mut all = self.problems_of_choices();
         let mut add = |path: &str, message: String| all.push(SpecProblem { path: path.to_owned(), message });
         if self.every.0 < MIN_READ_INTERVAL.0 {
             add("every", format!("{} is too short; the interval must be at least {MIN_READ_INTERVAL}", self.every));
+        }
+        if let Some(pointer) = self.each.as_ref().filter(|pointer| !pointer.starts_with('/')) {
+            add("each", format!("{pointer:?} is not a JSON pointer to a column; write one such as /feeds"));
         }
         let pointers = match &self.from {
             RowSource::Http(HttpRows { url, items, item, .. }) => {
@@ -311,5 +324,6 @@ impl HasSecrets for CatalogDocument {
             RowSource::DynamoDb(_) | RowSource::File(_) | RowSource::Exec(_) => (),
         }
         self.flow.change_secrets(change);
+        self.templates.iter_mut().for_each(|choice| choice.flow.change_secrets(change));
     }
 }

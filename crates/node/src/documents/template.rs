@@ -1,8 +1,15 @@
-//! A catalog's template, which turns a row into a flow document.
+//! A catalog's templates, which turn a row of its list into flow documents.
+//!
+//! ```text
+//!   row of the list --each--> rows --where--> rows --templates--> one template --placeholders--> flow document
+//! ```
 
+mod array;
+mod expansion;
 mod filter;
 mod flow;
 mod former;
+mod list_check;
 mod place;
 mod row;
 mod sample;
@@ -23,8 +30,9 @@ use tenure_document::{
 
 pub use self::sample::SampleFlow;
 use self::{
-    flow::{FlowTemplate, problem},
-    row::{Row, is_within},
+    expansion::{Each, Expansion},
+    flow::FlowTemplate,
+    row::{Row, in_enclosing_row, is_within},
 };
 use super::{
     checked,
@@ -33,18 +41,19 @@ use super::{
 
 /// Maximum length of the error message for a row, in bytes. The message may quote a long value.
 const MAX_ROW_ERROR_BYTES: usize = 400;
-/// Maximum number of warnings about columns that the template uses but no row has.
-const MAX_NOTICES: usize = 20;
 
-/// A parsed template, ready to be filled with rows.
+/// The parsed templates of a catalog, ready to be filled with rows.
 #[derive(Debug)]
 pub struct Template {
-    flow: FlowTemplate,
+    each: Option<Each>,
     only: BTreeMap<String, Values>,
+    /// The templates that a row selects from. There is at least one, and all have the same `id`.
+    flows: Vec<FlowTemplate>,
+    secrets: Vec<String>,
 }
 
 impl Template {
-    /// Parses the template of a catalog whose secrets have been unsealed.
+    /// Parses the templates of a catalog whose secrets have been unsealed.
     ///
     /// # Errors
     /// Fails if a column is used in a field that does not allow one.
@@ -53,31 +62,40 @@ impl Template {
         if problems.is_empty() { Ok(template) } else { Err(problems) }
     }
 
-    /// Parses as much of the template as possible. A value with an error is replaced by null.
+    /// Parses as much of the templates as possible. A value with an error is replaced by null.
     fn parse(catalog: &CatalogDocument) -> (Template, Vec<SpecProblem>) {
         let mut problems = Vec::new();
-        let flow = FlowTemplate::parse(&catalog.flow, &catalog.secrets, &mut problems);
-        let template = Template { flow, only: catalog.only.clone() };
+        let flows = FlowTemplate::parse_all(catalog, &mut problems);
         let is_parsed = problems.is_empty();
-        if template.flow.id().is_none() && problems.iter().all(|it| it.path != "flow.id") {
-            problems.push(problem("id", "must contain a column that identifies the row, as in \"c.${feed_id}\""));
+        if flows[0].id().is_none() && problems.iter().all(|it| it.path != "flow.id") {
+            let message = "must contain a column that identifies the row, as in \"c.${feed_id}\"";
+            problems.push(flows[0].problem("id", message));
         }
+        let used = || flows.iter().flat_map(FlowTemplate::columns);
         if is_parsed {
             // Reject a column name in `secrets` if the template does not use that column. The name may be misspelt, and
             // the intended column would then be stored unencrypted.
-            let used = || template.flow.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces));
-            for unused in catalog.secrets.iter().filter(|secret| !used().any(|column| is_within(column, secret))) {
-                let message = format!("the template does not use a column named {unused}");
+            let is_used = |secret: &str| used().any(|column| is_within(column, secret));
+            for unused in catalog.secrets.iter().filter(|secret| !is_used(secret)) {
+                let enclosing = format!("^/{}", unused.trim_start_matches('/'));
+                let hint = if is_used(&enclosing) { format!("; write {enclosing}") } else { String::new() };
+                let message = format!("the template does not use a column named {unused}{hint}");
                 problems.push(SpecProblem { path: "secrets".to_owned(), message });
             }
         }
-        (template, problems)
+        let compared = catalog.only.keys().chain(flows.iter().flat_map(|flow| flow.only.keys())).map(String::as_str);
+        let each = catalog.each.as_ref().map(|pointer| Each::new(pointer, used().chain(compared)));
+        (Template { each, only: catalog.only.clone(), flows, secrets: catalog.secrets.clone() }, problems)
     }
 
-    /// Returns all errors in a catalog's template that do not depend on the rows.
+    /// Returns all errors in a catalog's templates that do not depend on the rows.
     pub(super) fn problems_of(catalog: &CatalogDocument, search: Search) -> Vec<SpecProblem> {
         let (template, mut problems) = Template::parse(catalog);
-        let (mut unknown_keys, mut others) = template.flow.problems_with_samples(search);
+        let (mut unknown_keys, mut others) = (Vec::new(), Vec::new());
+        for (more_keys, more_others) in template.flows.iter().map(|flow| flow.problems_with_samples(search)) {
+            unknown_keys.extend(more_keys);
+            others.extend(more_others);
+        }
         let overlap = |one: &SpecProblem, all: &[SpecProblem]| all.iter().any(|it| are_nested(&it.path, &one.path));
         others.retain(|other| !overlap(other, &problems));
         // A placeholder under a misspelt key also causes an error saying that the key does not allow placeholders. Drop
@@ -85,45 +103,43 @@ impl Template {
         problems.retain(|problem| !overlap(problem, &unknown_keys));
         problems.append(&mut unknown_keys);
         problems.append(&mut others);
+        // Every template finds an error in the fields that the templates share.
+        let mut reported = BTreeSet::new();
+        problems.retain(|problem| reported.insert(problem.to_string()));
         problems
     }
 
-    /// Returns a column that the catalog's `where` filter requires but that none of these rows has. Without this check,
-    /// the filter would silently exclude every row.
-    pub fn unknown_column(&self, rows: &[Box<RawValue>]) -> Option<&str> {
-        let needed = self.only.iter().filter(|(_, values)| !values.include(None));
-        absent(needed.map(|(column, _)| column.as_str()).collect(), rows).pop_first()
+    /// Builds the flows for a row of the list: one for each element of `each`, or else one for the row itself. Those
+    /// that `where` excludes are left out. `number` is the row's number, for errors.
+    pub fn fill<'a>(
+        &'a self,
+        number: usize,
+        json: &'a RawValue,
+    ) -> impl Iterator<Item = Result<Document, BadRow>> + Send + 'a {
+        let rows = self.expand(json);
+        (0..rows.count()).filter_map(move |index| {
+            let filled = match rows.row(index) {
+                Ok(row) => self.flow(&row),
+                Err(_) if rows.enclosing_row().is_some_and(|row| self.excludes_enclosing(&row)) => Ok(None),
+                Err(why) => Err(why),
+            };
+            filled.map_err(|why| self.bad_row(&rows.name(number, index), rows.row(index).ok(), &why)).transpose()
+        })
     }
 
-    /// Returns a warning for each column that the template uses but no row has. Without the warning, a placeholder with
-    /// a misspelt column name would silently use its default value.
-    pub fn notices(&self, rows: &[Box<RawValue>]) -> Vec<String> {
-        let columns = self.flow.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces)).collect();
-        let notice = |column| {
-            format!("no row has a value for the column {column}; check its spelling against the list's column names")
-        };
-        let has_no_stand_in = |column: &&str| {
-            let stand_in = slot::column_named_lower(column);
-            !self.flow.lowers(column) || !absent(BTreeSet::from([stand_in.as_str()]), rows).is_empty()
-        };
-        absent(columns, rows).into_iter().filter(has_no_stand_in).take(MAX_NOTICES).map(notice).collect()
+    fn expand<'a>(&'a self, json: &'a RawValue) -> Expansion<'a> {
+        Expansion::of(json, self.each.as_ref())
     }
 
-    /// Builds the flow for a row, or returns `None` if `where` excludes the row. `number` is the row's number, for
-    /// errors.
-    pub fn fill(&self, number: usize, json: &RawValue) -> Option<Result<Document, BadRow>> {
-        let row = Row::of(json);
-        let filled = row
-            .as_ref()
-            .ok_or_else(|| "the row is not an object with columns".to_owned())
-            .and_then(|row| self.flow(row));
-        filled.map_err(|why| self.bad_row(number, json, &why)).transpose()
+    /// True if `where` excludes all elements of this enclosing row.
+    fn excludes_enclosing(&self, row: &Row<'_>) -> bool {
+        filter::selects(self.only.iter().filter(|(column, _)| in_enclosing_row(column).is_some()), row) == Ok(false)
     }
 
-    fn bad_row(&self, number: usize, json: &RawValue, why: &str) -> BadRow {
+    fn bad_row(&self, name: &str, row: Option<Row<'_>>, why: &str) -> BadRow {
         let shortened = |text: &str| text[..text.floor_char_boundary(MAX_ROW_ERROR_BYTES)].to_owned();
-        let mut bad = BadRow { flow: None, why: format!("row {number}: {}", shortened(why)), invalid_id: None };
-        let Some((id, row)) = self.flow.id().zip(Row::of(json)) else { return bad };
+        let mut bad = BadRow { flow: None, why: format!("{name}: {}", shortened(why)), invalid_id: None };
+        let Some((id, row)) = self.flows[0].id().zip(row) else { return bad };
         if let Some(flow) = id.fill(Some(&row)).ok().flatten().and_then(|id| FlowId::new(&id).ok()) {
             return BadRow::of(flow, shortened(why));
         }
@@ -139,22 +155,30 @@ impl Template {
         if !filter::selects(&self.only, row)? {
             return Ok(None);
         }
-        let document = self.flow.document(row).map_err(|problem| problem.to_string())?;
+        let document = self.choose(row)?.document(Some(row)).map_err(|problem| problem.to_string())?;
         let all = |problems: Vec<SpecProblem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
         Ok(Some(checked(document).map_err(all)?.into_document()))
     }
-}
 
-/// Returns the columns for which no row has a value. The result is empty if there are no rows.
-fn absent<'c>(mut columns: BTreeSet<&'c str>, rows: &[Box<RawValue>]) -> BTreeSet<&'c str> {
-    for row in rows.iter().filter_map(|row| Row::of(row)) {
-        columns.retain(|column| matches!(row.get(column), Ok(None)));
-        if columns.is_empty() {
-            break;
+    /// Returns the first template that the row matches.
+    fn choose(&self, row: &Row<'_>) -> Result<&FlowTemplate, String> {
+        for flow in &self.flows {
+            if filter::selects(&flow.only, row)? {
+                return Ok(flow);
+            }
         }
+        let describe = |column: &String| match row.get(column) {
+            _ if self.secrets.iter().any(|secret| is_within(column, secret)) => format!("{column} is a secret"),
+            Ok(Some(cell)) => format!("{column} is {:?}", cell.text),
+            Ok(None) | Err(_) => format!("{column} has no value"),
+        };
+        let compared = BTreeSet::from_iter(self.flows.iter().flat_map(|flow| flow.only.keys()));
+        let values = Vec::from_iter(compared.into_iter().map(describe)).join(", ");
+        Err(format!("the row matches no entry of `templates` ({values}); correct the row, or add an entry"))
     }
-    if rows.is_empty() { BTreeSet::new() } else { columns }
 }
 
+#[cfg(test)]
+mod nested_tests;
 #[cfg(test)]
 mod tests;

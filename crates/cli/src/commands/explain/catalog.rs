@@ -8,10 +8,10 @@ use tenure_node::documents::SampleFlow;
 
 use super::{super::ClientOptions, Explanation, Failure, caveats, explain, show};
 
-/// Explains a catalog from its template. The catalog's rows are not read.
-pub(super) fn explain_catalog(ask: &ClientOptions, catalog: &CatalogDocument) -> Result<Explanation, Failure> {
+/// Explains each of a catalog's templates. The catalog's rows are not read.
+pub(super) fn explain_catalog(ask: &ClientOptions, catalog: &CatalogDocument) -> Result<Vec<Explanation>, Failure> {
     let name = catalog.catalog.as_str();
-    let sample = SampleFlow::of(catalog).map_err(|problems| {
+    let samples = SampleFlow::all(catalog).map_err(|problems| {
         let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
         Failure::failed(format!(
             "cannot explain the catalog {name} without its rows, because sample values do not make a valid flow \
@@ -19,6 +19,11 @@ pub(super) fn explain_catalog(ask: &ClientOptions, catalog: &CatalogDocument) ->
             problems.join("; ")
         ))
     })?;
+    Ok(samples.iter().enumerate().map(|(index, sample)| explain_template(ask, catalog, index, sample)).collect())
+}
+
+fn explain_template(ask: &ClientOptions, catalog: &CatalogDocument, index: usize, sample: &SampleFlow) -> Explanation {
+    let name = catalog.catalog.as_str();
     let mut explained = explain(&sample.spec);
     if let Some(caveat) = caveats::about_catalog(ask, name, &sample.spec) {
         explained.withdraw(caveat);
@@ -27,12 +32,19 @@ pub(super) fn explain_catalog(ask: &ClientOptions, catalog: &CatalogDocument) ->
         explained.id.clone_from(id);
     }
     explained.catalog = Some(name.to_owned());
+    if let Some(choice) = catalog.templates.get(index) {
+        let rows = match choice.only.is_empty() {
+            true => "all other rows".to_owned(),
+            false => format!("the rows that match {}", serde_json::json!(choice.only)),
+        };
+        explained.because.push(("template", format!("this describes `templates.{index}`, which is for {rows}")));
+    }
     explained.because.extend([("rows", rows(catalog)), ("removals", removals(catalog))]);
     let assumed = sample.from_rows.iter().filter(|(path, _)| affects_guarantees(path)).map(|(path, value)| {
         format!("`{path}` comes from each row, so the guarantees can differ between flows; {value:?} is assumed here")
     });
     explained.notes = assumed.chain(explained.notes).collect();
-    Ok(explained)
+    explained
 }
 
 /// Returns whether the explanation depends on the field at `path`. It is false for every field that can hold a secret.
@@ -49,8 +61,9 @@ fn affects_guarantees(path: &str) -> bool {
 }
 
 fn rows(catalog: &CatalogDocument) -> String {
+    let row = catalog.each.as_ref().map_or_else(|| "row".to_owned(), |pointer| format!("element of {pointer}"));
     format!(
-        "each row becomes one flow, and the list is read from {} every {}\nif a read fails or a row is bad, the \
+        "each {row} becomes one flow, and the list is read from {} every {}\nif a read fails or a row is bad, the \
          existing flows keep running unchanged",
         catalog.from.kind(),
         show::span(catalog.every.0)

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
+use tenure_codec::list::RowList;
 use tenure_control::catalog::BadRow;
-use tenure_document::{
-    catalog::CatalogDocument,
-    flow::{Document, Spec},
-};
+use tenure_document::{catalog::CatalogDocument, flow::Spec};
 use tenure_identity::http;
 use tenure_lists::RowSources;
 use tenure_node::documents::{LoadedDocuments, Template};
@@ -39,7 +37,8 @@ pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands:
     for catalog in all.catalogs.iter().map(|catalog| &catalog.document) {
         let name = &catalog.catalog;
         let failed = |why: String| Failure::failed(format!("cannot read the rows of the catalog {name}: {why}"));
-        for row in flows_of(catalog, &sources).await.map_err(failed)? {
+        let (template, rows) = read(catalog, &sources).await.map_err(failed)?;
+        for row in rows.rows().iter().zip(1..).flat_map(|(row, number)| template.fill(number, row)) {
             match row {
                 Ok(flow) if wanted.is_none_or(|id| flow.id.as_str() == id) => {
                     if wanted.is_none() {
@@ -64,19 +63,14 @@ pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands:
     })
 }
 
-/// Reads a catalog's rows on this machine. The iterator converts each selected row to a flow document.
-async fn flows_of(
-    catalog: &CatalogDocument,
-    sources: &RowSources,
-) -> Result<impl Iterator<Item = Result<Document, BadRow>> + use<>, String> {
+/// Parses a catalog's templates, and reads its rows on this machine.
+async fn read(catalog: &CatalogDocument, sources: &RowSources) -> Result<(Template, RowList), String> {
     let template = Template::new(catalog).map_err(|problems| problems[0].to_string())?;
     let rows = tokio::time::timeout(READ_TIMEOUT, sources.read(&catalog.from)).await;
     let rows = rows.map_err(|_| format!("timed out after {READ_TIMEOUT:?}"))??;
-    if let Some(column) = template.unknown_column(rows.rows()) {
-        return Err(format!("no row has the column {column}, which `where` refers to"));
-    }
+    template.check_list(&rows)?;
     template.notices(rows.rows()).iter().for_each(|notice| note(notice));
-    Ok(rows.into_iter().zip(1..).filter_map(move |(row, number)| template.fill(number, &row)))
+    Ok((template, rows))
 }
 
 fn listed(ids: &[String]) -> String {

@@ -48,12 +48,18 @@ fn database_of(catalog: &CatalogDocument) -> Result<Option<Database>, Failure> {
     let unknown = |why: &str| {
         Failure::failed(format!("cannot find the sink of the catalog {}: {why}; {WITHOUT_DOCUMENTS}", catalog.catalog))
     };
-    let sample = SampleFlow::of(catalog)
+    let samples = SampleFlow::all(catalog)
         .map_err(|problems| unknown(&problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")))?;
-    if sample.from_rows.iter().any(|(path, _)| path.starts_with("sink.") && path.ends_with(".url.value")) {
+    let mut from_rows = samples.iter().flat_map(|sample| &sample.from_rows);
+    if from_rows.any(|(path, _)| path.starts_with("sink.") && path.ends_with(".url.value")) {
         return Err(unknown("each row has its own connection string, which the cluster does not reveal"));
     }
-    Ok(sample.spec.sink.database())
+    let mut databases = samples.iter().map(|sample| sample.spec.sink.database());
+    let first = databases.next().flatten();
+    if databases.any(|other| other != first) {
+        return Err(unknown("its templates write to different databases"));
+    }
+    Ok(first)
 }
 
 async fn flow_ids(client: &Client, name: &str) -> Result<Vec<String>, Failure> {

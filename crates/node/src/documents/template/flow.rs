@@ -1,11 +1,13 @@
 //! The template of one flow document. Values are inserted into the parsed document, not into its text. A row therefore
 //! cannot add a key, and values need no quoting.
 
+use std::collections::BTreeMap;
+
 use tenure_document::{
-    catalog::{TemplatePiece, TemplateValue},
+    catalog::{CatalogDocument, TemplatePiece, TemplateValue},
     flow::{
         Document,
-        spec::{self, SpecProblem},
+        spec::{self, SpecProblem, Values},
     },
 };
 
@@ -17,7 +19,7 @@ use super::{
 use crate::documents::{
     checked, diagnosis,
     location::{LineColumn, LocatedError},
-    recovery::{self, Recovered, Search},
+    recovery::{self, Recovered, Search, are_nested},
     tree::{TreeKey, TreeNode, Value},
 };
 
@@ -28,6 +30,10 @@ pub(super) struct FlowTemplate {
     /// value's index in this list as its line number. An error in the document can thus be traced back to a path in the
     /// template.
     pub(super) parts: Vec<Part>,
+    /// The conditions that a row must meet to use this template.
+    pub(super) only: BTreeMap<String, Values>,
+    /// The index of the entry in `templates` that completes this template, and the fields that the entry sets.
+    entry: Option<(usize, Vec<String>)>,
 }
 
 #[derive(Debug)]
@@ -45,17 +51,43 @@ pub(super) enum Shape {
 }
 
 impl FlowTemplate {
-    /// Parses as much of the template as possible. A value with an error is replaced by null.
-    pub(super) fn parse(flow: &TemplateValue, secrets: &[String], problems: &mut Vec<SpecProblem>) -> FlowTemplate {
-        let mut template = FlowTemplate { parts: Vec::new() };
-        template.add(flow, &[], secrets, problems);
-        template
+    /// Parses as much of each of the catalog's templates as possible. A value with an error is replaced by null. The
+    /// result is never empty.
+    pub(super) fn parse_all(catalog: &CatalogDocument, problems: &mut Vec<SpecProblem>) -> Vec<FlowTemplate> {
+        let mut all = Vec::new();
+        for (index, flow) in catalog.flows().iter().enumerate() {
+            let choice = catalog.templates.get(index);
+            let mut template = FlowTemplate {
+                parts: Vec::new(),
+                only: choice.map(|choice| choice.only.clone()).unwrap_or_default(),
+                entry: choice.map(|choice| (index, choice.fields())),
+            };
+            template.add(flow, &[], &catalog.secrets, problems);
+            all.push(template);
+        }
+        all
+    }
+
+    /// Builds a catalog error for the field at `path`. The error points to the part of the catalog that sets the field.
+    pub(super) fn problem(&self, path: &str, message: &str) -> SpecProblem {
+        let origin = match &self.entry {
+            Some((index, fields)) if path.is_empty() || fields.iter().any(|field| are_nested(field, path)) => {
+                format!("templates.{index}.flow")
+            }
+            Some(_) | None => "flow".to_owned(),
+        };
+        SpecProblem { path: format!("{origin}.{path}").trim_end_matches('.').to_owned(), message: message.to_owned() }
+    }
+
+    /// Returns the columns that the placeholders refer to.
+    pub(super) fn columns(&self) -> impl Iterator<Item = &str> {
+        self.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces))
     }
 
     /// Fills the template with sample values, and returns the errors in the resulting flow: first those about unknown
     /// keys, and then all others.
     pub(super) fn problems_with_samples(&self, search: Search) -> (Vec<SpecProblem>, Vec<SpecProblem>) {
-        let located = |fault: &LocatedError| problem(&self.parts[fault.spot.line].path, &fault.message);
+        let located = |fault: &LocatedError| self.problem(&self.parts[fault.spot.line].path, &fault.message);
         let tree = match self.tree(None) {
             Ok(tree) => tree,
             Err(fault) => return (Vec::new(), vec![located(&fault)]),
@@ -69,17 +101,18 @@ impl FlowTemplate {
         };
         let problems = value.and_then(|document| checked(document).err()).unwrap_or_default();
         let problems = problems.iter().filter(|it| !is_of_rows(&it.path) && !repairs.may_explain(it));
-        let others = faults.into_iter().map(located).chain(problems.map(|it| problem(&it.path, &it.message)));
+        let others = faults.into_iter().map(located).chain(problems.map(|it| self.problem(&it.path, &it.message)));
         (unknown_keys.into_iter().map(located).collect(), others.collect())
     }
 
-    pub(super) fn document(&self, row: &Row<'_>) -> Result<Document, SpecProblem> {
+    /// Builds the document for a row, or with sample values if there is no row.
+    pub(super) fn document(&self, row: Option<&Row<'_>>) -> Result<Document, SpecProblem> {
         let located =
             |LocatedError { spot, message }| SpecProblem { path: self.parts[spot.line].path.clone(), message };
-        self.tree(Some(row)).and_then(|tree| diagnosis::read(&tree)).map_err(located)
+        self.tree(row).and_then(|tree| diagnosis::read(&tree)).map_err(located)
     }
 
-    pub(super) fn tree(&self, row: Option<&Row<'_>>) -> Result<TreeNode, LocatedError> {
+    fn tree(&self, row: Option<&Row<'_>>) -> Result<TreeNode, LocatedError> {
         Ok(self.node(0, row)?.unwrap_or(TreeNode { spot: spot(0), value: Value::Null }))
     }
 
@@ -112,7 +145,7 @@ impl FlowTemplate {
         Ok(Some(TreeNode { spot: here, value }))
     }
 
-    pub(super) fn slots(&self) -> impl Iterator<Item = (&str, &Slot)> {
+    fn slots(&self) -> impl Iterator<Item = (&str, &Slot)> {
         self.parts.iter().filter_map(|part| match &part.shape {
             Shape::Slot(slot) => Some((part.path.as_str(), slot)),
             Shape::Fixed(_) | Shape::List(_) | Shape::Map(_) => None,
@@ -133,7 +166,7 @@ impl FlowTemplate {
     fn add(&mut self, value: &TemplateValue, path: &[&str], secrets: &[String], wrong: &mut Vec<SpecProblem>) -> usize {
         let (number, name) = (self.parts.len(), path.join("."));
         if path.last().is_some_and(|key| key.contains("${")) {
-            wrong.push(problem(&name, "a key cannot contain a column"));
+            wrong.push(self.problem(&name, "a key cannot contain a column"));
         }
         self.parts.push(Part { path: name.clone(), shape: Shape::Fixed(Value::Null) });
         let mut inner = |key: &str, value| self.add(value, &[path, &[key]].concat(), secrets, wrong);
@@ -148,7 +181,7 @@ impl FlowTemplate {
         };
         match shape {
             Ok(shape) => self.parts[number].shape = shape,
-            Err(why) => wrong.push(problem(&name, &why)),
+            Err(why) => wrong.push(self.problem(&name, &why)),
         }
         number
     }
@@ -180,9 +213,4 @@ fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<S
 
 fn spot(part: usize) -> LineColumn {
     LineColumn { line: part, column: 1, width: 1 }
-}
-
-/// Builds a catalog error for the given path within the template.
-pub(super) fn problem(path: &str, message: &str) -> SpecProblem {
-    SpecProblem { path: format!("flow.{path}").trim_end_matches('.').to_owned(), message: message.to_owned() }
 }

@@ -13,14 +13,15 @@ use super::Template;
 impl Template {
     /// Returns the flow that release 0.2.0 built from this row, if that release read any of its values differently.
     pub fn former_flow(&self, json: &RawValue, format: Option<RowFormat>) -> Option<Document> {
-        let former: fn(&Value) -> Option<Value> = match format? {
+        let former: fn(&Value) -> Option<Value> = match format.filter(|_| self.each.is_none())? {
             RowFormat::Csv if json.get().contains(".0") => as_in_csv,
             RowFormat::Yaml => as_in_yaml,
             RowFormat::Csv | RowFormat::Json | RowFormat::Ndjson => return None,
         };
         let mut row: Value = serde_json::from_str(json.get()).ok()?;
         replace(&mut row, former).then_some(())?;
-        self.fill(0, &serde_json::value::to_raw_value(&row).ok()?)?.ok()
+        let row = serde_json::value::to_raw_value(&row).ok()?;
+        self.fill(0, &row).next()?.ok()
     }
 }
 

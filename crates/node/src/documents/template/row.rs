@@ -6,9 +6,14 @@ use serde_json::value::RawValue;
 use tenure_codec::list::{at_pointer, folded, members};
 use tenure_document::flow::spec::MAX_DOCUMENT_BYTES;
 
+/// The result of [`Row::find`] for each column that a catalog reads from the enclosing row, such as `^/slug`.
+pub(super) type EnclosingValues<'r> = BTreeMap<&'r str, Result<Option<&'r RawValue>, String>>;
+
 /// The columns of a row, as unparsed JSON.
+#[derive(Default)]
 pub(super) struct Row<'r> {
     columns: BTreeMap<String, &'r RawValue>,
+    enclosing: Option<&'r EnclosingValues<'r>>,
     /// Total bytes of the values read so far. The total is limited, because a template that repeats one long value
     /// could otherwise produce a huge document.
     used: cell::Cell<usize>,
@@ -27,7 +32,21 @@ pub(super) struct Cell {
 impl<'r> Row<'r> {
     /// Creates a row from a JSON object. Returns `None` for any other JSON value.
     pub(super) fn of(json: &'r RawValue) -> Option<Row<'r>> {
-        members(json).map(|columns| Row { columns, used: 0.into() })
+        members(json).map(|columns| Row { columns, ..Row::default() })
+    }
+
+    /// Gives the row access to the columns of its enclosing row.
+    pub(super) fn within(self, enclosing: &'r EnclosingValues<'r>) -> Row<'r> {
+        Row { enclosing: Some(enclosing), ..self }
+    }
+
+    /// Returns the JSON at `name`, `/name/pointer` or `^/name/pointer`.
+    pub(super) fn find(&self, column: &str) -> Result<Option<&'r RawValue>, String> {
+        if let Some(found) = self.enclosing.and_then(|values| values.get(column)) {
+            return found.clone();
+        }
+        let (name, pointer) = split(column);
+        Ok(self.column(&name)?.and_then(|value| at_pointer(value, pointer)))
     }
 
     /// Returns the value at `name` or `/name/pointer`, or `None` if it is missing or null.
@@ -43,8 +62,7 @@ impl<'r> Row<'r> {
     /// Returns a column's value without checking it for control characters, which [`Row::get`] rejects. Do not put the
     /// result into a document.
     pub(super) fn get_unchecked(&self, column: &str) -> Result<Option<Cell>, String> {
-        let (name, pointer) = split(column);
-        let Some(json) = self.column(&name)?.and_then(|value| at_pointer(value, pointer)) else { return Ok(None) };
+        let Some(json) = self.find(column)? else { return Ok(None) };
         let json = json.get();
         self.used.set(self.used.get() + json.len());
         if self.used.get() > 8 * MAX_DOCUMENT_BYTES {
@@ -54,8 +72,9 @@ impl<'r> Row<'r> {
         let cell = match json.as_bytes().first() {
             Some(b'n') | None => return Ok(None),
             Some(b'{' | b'[') => {
+                let slash = if in_enclosing_row(column).unwrap_or(column).starts_with('/') { "" } else { "/" };
                 return Err(format!(
-                    "{column} is a list or an object; point to a single value in it, as in ${{/{name}/0}}"
+                    "{column} is a list or an object; point to a single value in it, as in ${{{slash}{column}/0}}"
                 ));
             }
             Some(b'"') => {
@@ -106,8 +125,14 @@ fn split(column: &str) -> (String, &str) {
     (name.replace("~1", "/").replace("~0", "~"), pointer)
 }
 
+/// If `column` has the form `^/name`, which refers to the enclosing row in a catalog with `each`, returns `/name`.
+pub(super) fn in_enclosing_row(column: &str) -> Option<&str> {
+    column.strip_prefix('^').filter(|pointer| pointer.starts_with('/'))
+}
+
 /// Returns whether `column` refers to `parent` or to a value inside it.
 pub(super) fn is_within(column: &str, parent: &str) -> bool {
+    let (column, parent) = in_enclosing_row(column).zip(in_enclosing_row(parent)).unwrap_or((column, parent));
     let ((name, pointer), (parent_name, parent_pointer)) = (split(column), split(parent));
     is_same_name(&name, &parent_name) && format!("{pointer}/").starts_with(&format!("{parent_pointer}/"))
 }

@@ -2,15 +2,15 @@
 
 use tenure_document::{
     catalog::CatalogDocument,
-    flow::{Document, Spec, spec::SpecProblem},
+    flow::{Spec, spec::SpecProblem},
 };
 
 use super::{
     Template,
-    flow::{FlowTemplate, Shape, problem},
+    flow::{FlowTemplate, Shape},
     place::FieldKind,
 };
-use crate::documents::{diagnosis, recovery::are_nested, tree::Value};
+use crate::documents::{recovery::are_nested, tree::Value};
 
 /// The flow that a template produces when each placeholder is filled with its default or with a sample value.
 #[derive(Debug)]
@@ -22,18 +22,26 @@ pub struct SampleFlow {
 }
 
 impl SampleFlow {
-    /// Builds the example flow of a catalog.
+    /// Builds an example flow for each of a catalog's templates, in order.
     ///
     /// # Errors
-    /// Fails if the template is invalid, or if the sample values do not make a valid flow.
-    pub fn of(catalog: &CatalogDocument) -> Result<SampleFlow, Vec<SpecProblem>> {
-        let mut template = Template::new(catalog)?.flow;
+    /// Fails if a template is invalid, or if the sample values do not make a valid flow.
+    pub fn all(catalog: &CatalogDocument) -> Result<Vec<SampleFlow>, Vec<SpecProblem>> {
+        Template::new(catalog)?.flows.into_iter().map(SampleFlow::of).collect()
+    }
+
+    fn of(mut template: FlowTemplate) -> Result<SampleFlow, Vec<SpecProblem>> {
         let rejected = template.sample_spec().err().unwrap_or_default();
         let mut from_rows = Vec::new();
+        let is_websocket = template.parts.iter().any(|part| part.path == "source.websocket.url");
         for part in &mut template.parts {
-            let Shape::Slot(slot) = &part.shape else { continue };
+            let Shape::Slot(slot) = &mut part.shape else { continue };
+            let is_rejected = rejected.iter().any(|it| are_nested(&it.path, &part.path));
+            // A parameter can be invalid only as the start of the source's URL.
+            if is_rejected && part.path.starts_with("params.") {
+                slot.sample = if is_websocket { "wss://host/" } else { "https://host/" };
+            }
             let mut value = slot.fill(None).ok().flatten().unwrap_or_default();
-            let is_rejected = rejected.iter().any(|it| are_nested(&it.path, &format!("flow.{}", part.path)));
             // No window is valid if the mode is `overlap` by default.
             if is_rejected && part.path == "continuity.window" {
                 part.shape = Shape::Fixed(Value::Null);
@@ -45,15 +53,15 @@ impl SampleFlow {
             }
             from_rows.push((part.path.clone(), value));
         }
-        Ok(SampleFlow { spec: template.sample_spec()?, from_rows })
+        let located =
+            |all: Vec<SpecProblem>| Vec::from_iter(all.iter().map(|it| template.problem(&it.path, &it.message)));
+        Ok(SampleFlow { spec: template.sample_spec().map_err(located)?, from_rows })
     }
 }
 
 impl FlowTemplate {
     fn sample_spec(&self) -> Result<Spec, Vec<SpecProblem>> {
-        let read = self.tree(None).and_then(|tree| diagnosis::read::<Document>(&tree));
-        let document = read.map_err(|fault| vec![problem(&self.parts[fault.spot.line].path, &fault.message)])?;
-        document.check().map_err(|all| all.iter().map(|it| problem(&it.path, &it.message)).collect())
+        self.document(None).map_err(|problem| vec![problem])?.check()
     }
 }
 

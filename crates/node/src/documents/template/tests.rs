@@ -17,7 +17,7 @@ fn filled(catalog: &Value, row: &str) -> Option<Result<Value, BadRow>> {
     let read = LoadedDocuments::from_text("c.json", &catalog.to_string());
     assert_eq!(read.errors, []);
     let template = Template::new(&read.catalogs[0].document).unwrap();
-    template.fill(3, serde_json::from_str(row).unwrap()).map(|flow| flow.map(|flow| json!(flow)))
+    template.fill(3, serde_json::from_str(row).unwrap()).next().map(|flow| flow.map(|flow| json!(flow)))
 }
 
 fn flow(keys: Value, row: &str) -> Value {
@@ -174,7 +174,7 @@ fn a_template_can_compute_the_legacy_flow_ids_of_release_0_2_0() {
         (r#"[{"id": 101.0}]"#, Json, "c.101", None),
     ] {
         let rows = tenure_codec::list::text::parse(text.as_bytes(), format, "", "").unwrap();
-        let id = template.fill(1, &rows.rows()[0]).unwrap().unwrap().id;
+        let id = template.fill(1, &rows.rows()[0]).next().unwrap().unwrap().id;
         assert_eq!(id.as_str(), current);
         let flow = template.former_flow(&rows.rows()[0], rows.format);
         assert_eq!(flow.as_ref().map(|flow| flow.id.as_str()), former, "{text}");
@@ -207,6 +207,6 @@ fn a_template_may_use_a_placeholder_for_its_continuity_mode() {
     let mut keys = with_continuity(json!({ "mode": "${mode|overlap}", "window": "${window|null}" }));
     keys["supervision"] = json!({ "on_lease_loss": "${lease|null}" });
     assert_eq!(flow(keys.clone(), r#"{"id": 1}"#)["continuity"], json!({ "mode": "overlap" }));
-    let sample = SampleFlow::of(&serde_json::from_value(catalog(keys)).unwrap()).unwrap();
+    let sample = SampleFlow::all(&serde_json::from_value(catalog(keys)).unwrap()).unwrap().remove(0);
     assert_eq!(json!(sample.spec.continuity), json!({ "mode": "overlap" }));
 }

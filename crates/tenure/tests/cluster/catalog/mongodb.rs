@@ -5,11 +5,13 @@ use mongodb::{
     bson::{Decimal128, doc, oid::ObjectId, serialize_to_document},
 };
 use serde_json::json;
-use tenure_fleet::feeds::FeedPlan;
+use tenure_fleet::feeds::{FeedPlan, FeedServer};
 use tenure_testbed::mongodb::MongoDb;
 
+use super::one_node::{apply, prints, shows};
 use crate::support::{
     cluster::Bed,
+    node::{Node, increasing},
     person::{
         MARKER, assert_same_rows, assert_sealed, assert_unreadable, becomes, customers, rows, run_from_a_file, says,
         write,
@@ -53,4 +55,58 @@ async fn a_catalog_starts_a_flow_for_a_new_document_in_its_collection() {
     feeds.insert_one(last).await.unwrap();
     becomes(bed, &format!("/v1/flows/c.{id}"), json!({ "state": "running" })).await;
     assert_sealed(bed);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn customers_with_arrays_of_tcp_and_websocket_feeds_run_from_one_catalog() {
+    let (server, node) = (MongoDb::start(&[]), Node::start().await);
+    let feeds = FeedServer::start(&FeedPlan { rate: 5.0, ..FeedPlan::new(5) }).unwrap();
+    let (address, url) = (feeds.address().to_string(), format!("ws://{}/", feeds.address()));
+    let tcp = |feed: &str| doc! { "feedId": feed, "protocol": "tcp", "address": &address };
+    let websocket = |feed: &str| doc! { "feedId": feed, "protocol": "websocket", "url": &url };
+    let customers = Client::with_uri_str(server.url()).await.unwrap().database("crm").collection("customers");
+    let mistyped = doc! { "feedId": "f003", "protocol": "tpc", "address": &address };
+    let documents = [
+        doc! { "slug": "acme", "apiKey": MARKER, "feeds": [tcp("f000"), websocket("f001")] },
+        doc! { "slug": "globex", "apiKey": MARKER, "feeds": [websocket("f002"), mistyped] },
+        doc! { "slug": "initech", "apiKey": MARKER },
+    ];
+    customers.insert_many(documents).await.unwrap();
+
+    let hello = "SUBSCRIBE {feed} FROM {position|0}\n";
+    let columns = json!({ "customer": { "param": "customer" }, "feed": "/feed", "seq": "/seq" });
+    let catalog = json!({
+        "catalog": "c", "every": "1s", "each": "/feeds", "secrets": ["^/apiKey"],
+        "from": { "mongodb": { "url": { "value": server.url() }, "collection": "crm.customers" } },
+        "flow": {
+            "id": "${^/slug}.${feedId}",
+            "params": { "customer": "${^/slug}", "key": "${^/apiKey}", "feed": "${feedId}" },
+            "codec": { "ndjson": increasing() },
+            "sink": { "sqlite": { "path": "feeds.db", "table": "t", "columns": columns } },
+        },
+        "templates": [
+            { "where": { "protocol": "tcp" }, "flow": { "source": { "tcp": { "address": "${address}", "hello": hello } } } },
+            { "where": { "protocol": "websocket" }, "flow": {
+                "params": { "url": "${url}" },
+                "source": { "websocket": { "url": "{url}", "headers": { "X-Key": "{key}" }, "hello": hello } },
+            } },
+        ],
+    });
+    apply(&node, &catalog, "");
+    let stores = async |expected: &[&str]| {
+        let stored = || node.select("customer || '.' || feed", "t WHERE seq = 1 ORDER BY 1");
+        node.until(&format!("{expected:?} are stored"), async || stored() == expected).await;
+    };
+    stores(&["acme.f000", "acme.f001", "globex.f002"]).await;
+    shows(&node, "catalogs/c", json!({ "rows": 4, "running": 3, "bad_rows": 1 })).await;
+    prints(&node, "catalog show c", 0, &["globex.f003: the row matches no entry of `templates` (protocol is \"tpc\")"]);
+    prints(&node, "explain -f document.json", 0, &["`templates.0`", "`templates.1`", "each element of /feeds"]);
+    let flow = node.api.flow("acme.f001").await.unwrap();
+    assert!(flow["spec"]["source"]["websocket"].is_object() && !flow.to_string().contains(MARKER), "{flow}");
+
+    let corrected = doc! { "$set": { "feeds.1.protocol": "tcp" } };
+    customers.update_one(doc! { "slug": "globex" }, corrected).await.unwrap();
+    customers.update_one(doc! { "slug": "initech" }, doc! { "$push": { "feeds": websocket("f004") } }).await.unwrap();
+    stores(&["acme.f000", "acme.f001", "globex.f002", "globex.f003", "initech.f004"]).await;
+    assert!((0..5).all(|feed| feeds.ledger().visits(feed).len() == 1), "no other feed has reconnected");
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use tenure_api::openapi;
-use tenure_document::release::{LATER, Release};
+use tenure_document::release::{ADDED_TO_CATALOGS, LATER, Release};
 
 use super::growth::{breaks_of_api, breaks_of_schema, places};
 use crate::support::upgraded::fixtures;
@@ -95,6 +95,15 @@ fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() 
             assert!(is_new, "{place} is listed for {since}, but is not new");
         }
     }
+}
+
+#[test]
+fn every_new_field_of_catalogs_is_listed_with_the_release_that_added_it() {
+    let before = places(&recorded(RELEASES[RELEASES.len() - 1], "catalog.schema.json"));
+    let new = Vec::from_iter(places(&openapi::catalog_schema()).into_iter().filter(|place| !before.contains(place)));
+    let is_in_new_field = |place: &str| new.iter().any(|outer| place.starts_with(&format!("{outer}.")));
+    let outermost = Vec::from_iter(new.iter().map(String::as_str).filter(|place| !is_in_new_field(place)));
+    assert_eq!(outermost, Vec::from_iter(ADDED_TO_CATALOGS.iter().map(|(place, _)| *place)));
 }
 
 #[test]

@@ -1,0 +1,171 @@
+//! Tests of the catalogs whose rows contain arrays, or select one of several templates.
+
+use serde_json::{Value, json};
+use tenure_codec::list::{RowList, text::parse};
+use tenure_document::{catalog::RowFormat, flow::spec::HasSecrets};
+
+use super::*;
+use crate::documents::LoadedDocuments;
+
+/// Returns a test catalog. Each of `changes` sets the field at a path such as `flow.id`.
+fn catalog(changes: Value) -> Value {
+    let flow = json!({
+        "id": "c.${id}", "source": { "tcp": { "address": "h:1" } }, "codec": { "lines": {} }, "sink": { "stdout": {} },
+    });
+    let mut catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": flow });
+    for (path, value) in changes.as_object().unwrap() {
+        *path.split('.').fold(&mut catalog, |part, key| &mut part[key]) = value.clone();
+    }
+    catalog
+}
+
+fn errors(changes: Value) -> Vec<String> {
+    let read = LoadedDocuments::from_text("c.json", &catalog(changes).to_string());
+    read.errors.into_iter().map(|error| error.message).collect()
+}
+
+fn template(changes: Value) -> Template {
+    let read = LoadedDocuments::from_text("c.json", &catalog(changes).to_string());
+    assert_eq!(read.errors, []);
+    Template::new(&read.catalogs[0].document).unwrap()
+}
+
+fn list(rows: Value) -> RowList {
+    parse(rows.to_string().as_bytes(), RowFormat::Json, "", "").unwrap()
+}
+
+/// Returns each flow's document, or for a bad row its flow's ID and its error.
+fn fill(template: &Template, list: &RowList) -> Vec<Value> {
+    assert_eq!(template.check_list(list), Ok(()));
+    let flows = list.rows().iter().zip(1..).flat_map(|(row, number)| template.fill(number, row));
+    flows.map(|flow| flow.map_or_else(|bad| json!({ "id": bad.flow, "why": bad.why }), |flow| json!(flow))).collect()
+}
+
+fn field(flows: &[Value], pointer: &str) -> Value {
+    flows.iter().map(|flow| flow.pointer(pointer).cloned().unwrap_or_default()).collect()
+}
+
+#[test]
+fn each_element_becomes_a_flow_that_can_use_the_enclosing_row() {
+    let template = template(json!({
+        "each": "/feeds", "where": { "^/active": true, "off": null }, "secrets": ["^/auth"],
+        "flow.id": "${lower(^/slug)}.${id}", "flow.params": { "key": "${^/auth/key}", "slug": "${slug|none}" },
+    }));
+    let rows = list(json!([
+        { "Slug": "Acme", "active": true, "auth": { "key": "k" }, "Feeds": [{ "id": 1 }, { "id": 2, "off": 1 }, { "id": 3 }] },
+        { "slug": "inactive", "active": false, "feeds": [{ "id": 1 }] },
+        { "slug": "inactive", "active": false, "feeds": "malformed" },
+        { "slug": "empty", "active": true, "feeds": [] },
+        { "slug": "null", "active": true, "feeds": null },
+        { "slug": "absent", "active": true },
+    ]));
+    let flows = fill(&template, &rows);
+    assert_eq!(field(&flows, "/id"), json!(["acme.1", "acme.3"]));
+    assert_eq!(flows[1]["params"], json!({ "key": { "value": "k" }, "slug": { "text": "none" } }));
+    let notices = template.notices(rows.rows());
+    assert!(matches!(&notices[..], [only] if only.contains("column slug;")), "{notices:?}");
+}
+
+#[test]
+fn each_reads_an_array_from_a_list_in_any_format() {
+    let template = template(json!({ "each": "/feeds", "flow.id": "${^/slug}.${id}" }));
+    for (text, format) in [
+        (r#"{"slug": "a", "feeds": [{"id": 1}, {"id": 2}]}"#, RowFormat::Ndjson),
+        ("- { slug: a, feeds: [{ id: 1 }, { id: 2 }] }", RowFormat::Yaml),
+        ("slug,feeds\na,\"[{\"\"id\"\": 1}, {\"\"id\"\": 2}]\"\nb,\n", RowFormat::Csv),
+    ] {
+        let flows = fill(&template, &parse(text.as_bytes(), format, "", "").unwrap());
+        assert_eq!(field(&flows, "/id"), json!(["a.1", "a.2"]), "{text}");
+    }
+}
+
+#[test]
+fn a_malformed_array_or_element_is_a_bad_row_without_an_id() {
+    let template = template(json!({ "each": "/feeds", "flow.id": "${^/slug}.${id|main}" }));
+    for (feeds, expected) in [
+        (json!({ "id": 1 }), "row 1: /feeds is not an array"),
+        (json!("[{\"id\": 1}"), "row 1: /feeds starts like a JSON array, but is not valid JSON"),
+        (json!(vec![json!({}); 10_001]), "row 1: /feeds has more than 10000 elements"),
+        (json!([{ "id": 1 }, 7]), "row 1, /feeds/1: the row is not an object"),
+    ] {
+        let bad = fill(&template, &list(json!([{ "slug": "a", "feeds": feeds }]))).pop().unwrap();
+        assert!(bad["id"].is_null() && bad["why"].as_str().unwrap().starts_with(expected), "{bad}");
+    }
+}
+
+#[test]
+fn a_list_is_rejected_if_each_finds_no_array_or_too_many_rows() {
+    let template = template(json!({ "each": "/feeds", "where": { "on": true } }));
+    let check = |rows: Value| template.check_list(&list(rows));
+    assert!(check(json!([{ "feed": [] }])).unwrap_err().contains("/feeds, which `each` refers to"));
+    assert!(check(json!([{ "on": true, "feeds": [{}] }])).unwrap_err().contains("on, which `where` refers to"));
+    assert_eq!([check(json!([])), check(json!([{ "feeds": null }]))], [Ok(()), Ok(())]);
+    let large = json!({ "feeds": vec![1; 10_000] });
+    assert!(check(json!(vec![large; 11])).unwrap_err().contains("more than 100000 rows"));
+}
+
+#[test]
+fn without_each_a_caret_is_part_of_a_column_name() {
+    let flows = fill(&template(json!({ "flow.id": "c.${^/id}" })), &list(json!([{ "^/id": 1, "id": 2 }])));
+    assert_eq!(field(&flows, "/id"), json!(["c.1"]));
+}
+
+#[test]
+fn a_row_uses_the_first_template_that_it_matches_and_is_bad_if_it_matches_none() {
+    let websocket = json!({ "source": { "websocket": { "url": "{url}" } }, "params": { "url": "${url}" } });
+    let template = template(json!({
+        "flow.params": { "feed": "${id}" }, "secrets": ["key"],
+        "templates": [
+            { "where": { "protocol": ["ws", "wss"] }, "flow": websocket },
+            { "where": { "protocol": ["ws", "tcp"] }, "flow": {} },
+            { "where": { "key": "k" }, "flow": { "params": { "key": "${key}", "other": "${other}" } } },
+        ],
+    }));
+    let rows = list(json!([
+        { "id": 1, "protocol": "ws", "url": "ws://h/" }, { "id": 2, "protocol": "tcp" },
+        { "id": 3, "protocol": "tpc", "key": "MARKER" },
+    ]));
+    let flows = fill(&template, &rows);
+    assert_eq!(flows[0]["source"], json!({ "websocket": { "url": "{url}" } }));
+    assert_eq!(flows[0]["params"], json!({ "feed": { "text": "1" }, "url": { "text": "ws://h/" } }));
+    assert_eq!(flows[1]["source"], json!({ "tcp": { "address": "h:1" } }));
+    let why = "the row matches no entry of `templates` (key is a secret, protocol is \"tpc\"); correct the row, or \
+               add an entry";
+    assert_eq!(flows[2], json!({ "id": "c.3", "why": why }));
+    assert_eq!(template.notices(rows.rows()), [""; 0], "no row selects the template that uses `other`");
+}
+
+#[test]
+fn an_error_in_a_catalog_is_reported_once_at_the_field_that_has_it() {
+    let two = |flow: Value| json!([{ "where": { "a": 1 }, "flow": {} }, { "flow": flow }]);
+    for (changes, expected) in [
+        (json!({ "each": "feeds" }), "each: \"feeds\" is not a JSON pointer"),
+        (json!({ "templates": two(json!({ "id": "d.${id}" })) }), "templates.1.flow.id: a row must keep its ID"),
+        (json!({ "templates": two(json!(7)) }), "templates.1.flow: must be a mapping"),
+        (json!({ "templates": [{ "flow": {} }, { "flow": {} }] }), "templates.0: matches every row"),
+        (json!({ "templates": vec![json!({ "flow": {} }); 33] }), "templates: has more than 32 entries"),
+        (
+            json!({ "templates": two(json!({ "source": { "exec": { "name": "${x}" } } })) }),
+            "templates.1.flow.source.exec.name: a column is not allowed here",
+        ),
+        (json!({ "templates": two(json!({})), "flow.placement.weight": 0 }), "flow.placement.weight: 0 is out of"),
+        (
+            json!({ "each": "/feeds", "secrets": ["key"], "flow.params.key": "${^/key}" }),
+            "secrets: the template does not use a column named key; write ^/key",
+        ),
+        (
+            json!({ "each": "/feeds", "secrets": ["^/a"], "flow.labels.x": "${^/a/b}" }),
+            "flow.labels.x: ^/a/b is a secret",
+        ),
+    ] {
+        let found = errors(changes);
+        assert!(matches!(&found[..], [only] if only.starts_with(expected)), "{expected}: {found:?}");
+    }
+}
+
+#[test]
+fn a_secret_in_an_entry_of_templates_is_hidden() {
+    let catalog = catalog(json!({ "templates": [{ "flow": { "params": { "key": { "value": "MARKER" } } } }] }));
+    let catalog: CatalogDocument = serde_json::from_value(catalog).unwrap();
+    assert!(!json!(catalog.hidden()).to_string().contains("MARKER"));
+}
