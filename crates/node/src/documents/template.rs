@@ -9,6 +9,7 @@ mod expansion;
 mod filter;
 mod flow;
 mod former;
+mod items;
 mod list_check;
 mod place;
 mod row;

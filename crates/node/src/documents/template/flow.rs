@@ -7,7 +7,7 @@ use tenure_document::{
     catalog::{CatalogDocument, TemplatePiece, TemplateValue},
     flow::{
         Document,
-        spec::{self, SpecProblem, Values},
+        spec::{self, ParamItem, SpecProblem, Values},
     },
 };
 
@@ -123,9 +123,16 @@ impl FlowTemplate {
         let entry = |name: &str, node: TreeNode| (TreeKey { name: name.to_owned(), spot: node.spot }, node);
         let value = match &self.parts[part].shape {
             Shape::Fixed(value) => value.clone(),
-            Shape::List(items) => Value::List(
-                items.iter().filter_map(|item| self.node(*item, row).transpose()).collect::<Result<_, _>>()?,
-            ),
+            Shape::List(items) => {
+                let mut filled = Vec::with_capacity(items.len());
+                for item in items {
+                    match (&self.parts[*item].shape, self.node(*item, row)?) {
+                        (Shape::Slot(_), Some(TreeNode { value: Value::List(several), .. })) => filled.extend(several),
+                        (_, node) => filled.extend(node),
+                    }
+                }
+                Value::List(filled)
+            }
             Shape::Map(entries) => {
                 let mut filled = Vec::with_capacity(entries.len());
                 for (name, part) in entries {
@@ -133,14 +140,11 @@ impl FlowTemplate {
                 }
                 Value::Map(filled)
             }
-            Shape::Slot(slot) => match slot.fill(row).map_err(|message| LocatedError { spot: here, message })? {
-                None => return Ok(None),
-                Some(text) if slot.place == FieldKind::Param => {
-                    let kind = if slot.is_secret { "value" } else { "text" };
-                    Value::Map(vec![entry(kind, TreeNode { spot: here, value: Value::Text(text) })])
-                }
-                Some(text) => Value::Untyped(text),
-            },
+            Shape::Slot(slot) => {
+                let filled = slot_value(slot, row, here).map_err(|message| LocatedError { spot: here, message })?;
+                let Some(value) = filled else { return Ok(None) };
+                value
+            }
         };
         Ok(Some(TreeNode { spot: here, value }))
     }
@@ -187,6 +191,25 @@ impl FlowTemplate {
     }
 }
 
+/// Fills in a template value that has placeholders. Returns `None` if it must be left out of the document.
+fn slot_value(slot: &Slot, row: Option<&Row<'_>>, spot: LineColumn) -> Result<Option<Value>, String> {
+    let node = |value| TreeNode { spot, value };
+    if let Some(items) = slot.items(row)? {
+        let value = |item| match item {
+            ParamItem::Text(text) => Value::Text(text),
+            ParamItem::Integer(number) => Value::Int(number),
+        };
+        return Ok(Some(Value::List(items.into_iter().map(value).map(node).collect())));
+    }
+    Ok(slot.fill(row)?.map(|text| {
+        if slot.place != FieldKind::Param {
+            return Value::Untyped(text);
+        }
+        let name = if slot.is_secret { "value" } else { "text" }.to_owned();
+        Value::Map(vec![(TreeKey { name, spot }, node(Value::Text(text)))])
+    }))
+}
+
 fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<Shape, String> {
     let pieces = match scalar {
         spec::Value::Text(text) => TemplatePiece::parse(text)?,
@@ -202,6 +225,11 @@ fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<S
     }
     let place = FieldKind::of(path)?;
     let secret = slot::columns(&pieces).find(|column| secrets.iter().any(|secret| is_within(column, secret)));
+    if let (Some(column), FieldKind::Item) = (secret, place) {
+        return Err(format!(
+            "{column} is a secret, but the items of a list are visible; give it a parameter of its own"
+        ));
+    }
     if let (Some(column), FieldKind::Id | FieldKind::Plain) = (secret, place) {
         return Err(format!(
             "{column} is a secret and would be visible here; secrets are allowed only in `params` and `{{ \

@@ -169,3 +169,31 @@ fn a_secret_in_an_entry_of_templates_is_hidden() {
     let catalog: CatalogDocument = serde_json::from_value(catalog).unwrap();
     assert!(!json!(catalog.hidden()).to_string().contains("MARKER"));
 }
+
+#[test]
+fn an_array_in_a_row_becomes_a_list_parameter_and_text_stays_text() {
+    let template = template(json!({ "flow.params": { "s": "${lower(s)}", "all": ["SPY", "${s}", "${other|null}"] } }));
+    let flows = fill(
+        &template,
+        &list(json!([{ "id": 1, "s": ["A", "7", 7.0, 1.5] }, { "id": 2, "s": "[\"B\"]", "other": 3 }])),
+    );
+    assert_eq!(field(&flows, "/params/s"), json!([["a", "7", 7, "1.5"], { "text": "[\"b\"]" }]));
+    assert_eq!(field(&flows, "/params/all"), json!([["SPY", "A", "7", 7, "1.5"], ["SPY", "B", 3]]));
+}
+
+#[test]
+fn an_array_that_cannot_be_a_list_parameter_makes_its_row_bad() {
+    let template = template(json!({ "flow.params": { "s": "${s}", "key": "${key|x}" }, "secrets": ["key"] }));
+    for (row, expected) in [
+        (json!({ "id": 1, "s": ["a,b"] }), "params.s: an item of the list contains a comma"),
+        (json!({ "id": 1, "s": ["a\nQUIT"] }), "params.s: an item of the list contains a control character"),
+        (json!({ "id": 1, "s": [{ "env": "HOME" }] }), "params.s: s must be an array of strings or numbers"),
+        (json!({ "id": 1, "s": [null] }), "params.s: s must be an array of strings or numbers"),
+        (json!({ "id": 1, "s": [], "key": ["MARKER"] }), "params.key: key is a list or an object"),
+    ] {
+        let bad = fill(&template, &list(json!([row]))).remove(0);
+        assert!(bad["id"] == "c.1" && bad["why"].as_str().unwrap().starts_with(expected), "{bad}");
+    }
+    let found = errors(json!({ "flow.params.s": ["${key}"], "secrets": ["key"] }));
+    assert!(found[0].starts_with("flow.params.s.0: key is a secret"), "{found:?}");
+}

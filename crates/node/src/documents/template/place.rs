@@ -11,6 +11,8 @@ pub(super) enum FieldKind {
     /// A flow parameter. It is written as `{ text: ... }`, so that its value is fully percent-encoded when used in a
     /// URL. If the value comes from a secret column, it is written as the secret `{ value: ... }` instead.
     Param,
+    /// An item of a parameter that is a list. If the row's value is an array, its elements become items.
+    Item,
     /// The text of a secret that is written inline as `{ value: ... }`.
     Secret,
     /// The text of a connection string that is written inline as a secret, `{ value: ... }`.
@@ -25,6 +27,7 @@ impl FieldKind {
         match (path, row_field(path)) {
             (["id"], _) => Ok(FieldKind::Id),
             (["params", _], _) => Ok(FieldKind::Param),
+            (["params", _, index], _) if index.parse::<usize>().is_ok() => Ok(FieldKind::Item),
             (_, Some(RowField::Plain(_))) => Ok(FieldKind::Plain),
             (_, Some(RowField::Secret)) => Ok(FieldKind::Secret),
             (_, Some(RowField::Connection)) => Ok(FieldKind::Connection),

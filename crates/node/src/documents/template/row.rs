@@ -29,6 +29,41 @@ pub(super) struct Cell {
     pub(super) has_exponent: bool,
 }
 
+impl Cell {
+    /// Reads a single value, or returns `None` if it is null. `column` is its name, for errors.
+    pub(super) fn of(column: &str, json: &RawValue) -> Result<Option<Cell>, String> {
+        let json = json.get();
+        let plain = |text| Cell { text, had_point_zero: false, has_exponent: false };
+        let cell = match json.as_bytes().first() {
+            Some(b'n') | None => return Ok(None),
+            Some(b'{' | b'[') => {
+                let slash = if in_enclosing_row(column).unwrap_or(column).starts_with('/') { "" } else { "/" };
+                return Err(format!(
+                    "{column} is a list or an object; point to a single value in it, as in ${{{slash}{column}/0}}"
+                ));
+            }
+            Some(b'"') => {
+                let text = serde_json::from_str(json)
+                    .map_err(|_| format!("{column} contains an unpaired UTF-16 surrogate"))?;
+                plain(text)
+            }
+            Some(b't' | b'f') => plain(json.to_owned()),
+            Some(_) => {
+                // Remove a trailing `.0`, because exported data often writes integers that way, such as 9001.0 for a
+                // port. Keep the `.0` if the number has more than fifteen digits, because it may be a rounded
+                // floating-point value.
+                let number = json.strip_suffix(".0").filter(|whole| whole.len() <= 15).unwrap_or(json);
+                Cell {
+                    text: number.to_owned(),
+                    had_point_zero: number != json,
+                    has_exponent: number.contains(['e', 'E']),
+                }
+            }
+        };
+        Ok(Some(cell))
+    }
+}
+
 impl<'r> Row<'r> {
     /// Creates a row from a JSON object. Returns `None` for any other JSON value.
     pub(super) fn of(json: &'r RawValue) -> Option<Row<'r>> {
@@ -62,40 +97,17 @@ impl<'r> Row<'r> {
     /// Returns a column's value without checking it for control characters, which [`Row::get`] rejects. Do not put the
     /// result into a document.
     pub(super) fn get_unchecked(&self, column: &str) -> Result<Option<Cell>, String> {
+        self.read(column)?.map_or(Ok(None), |json| Cell::of(column, json))
+    }
+
+    /// Like [`Row::find`], but counts the value towards the size of the document.
+    pub(super) fn read(&self, column: &str) -> Result<Option<&'r RawValue>, String> {
         let Some(json) = self.find(column)? else { return Ok(None) };
-        let json = json.get();
-        self.used.set(self.used.get() + json.len());
+        self.used.set(self.used.get() + json.get().len());
         if self.used.get() > 8 * MAX_DOCUMENT_BYTES {
             return Err(format!("{column} makes the document longer than {} KiB", MAX_DOCUMENT_BYTES >> 10));
         }
-        let plain = |text| Cell { text, had_point_zero: false, has_exponent: false };
-        let cell = match json.as_bytes().first() {
-            Some(b'n') | None => return Ok(None),
-            Some(b'{' | b'[') => {
-                let slash = if in_enclosing_row(column).unwrap_or(column).starts_with('/') { "" } else { "/" };
-                return Err(format!(
-                    "{column} is a list or an object; point to a single value in it, as in ${{{slash}{column}/0}}"
-                ));
-            }
-            Some(b'"') => {
-                let text = serde_json::from_str(json)
-                    .map_err(|_| format!("{column} contains an unpaired UTF-16 surrogate"))?;
-                plain(text)
-            }
-            Some(b't' | b'f') => plain(json.to_owned()),
-            Some(_) => {
-                // Remove a trailing `.0`, because exported data often writes integers that way, such as 9001.0 for a
-                // port. Keep the `.0` if the number has more than fifteen digits, because it may be a rounded
-                // floating-point value.
-                let number = json.strip_suffix(".0").filter(|whole| whole.len() <= 15).unwrap_or(json);
-                Cell {
-                    text: number.to_owned(),
-                    had_point_zero: number != json,
-                    has_exponent: number.contains(['e', 'E']),
-                }
-            }
-        };
-        Ok(Some(cell))
+        Ok(Some(json))
     }
 
     /// Looks a column up by name, ignoring case if there is no exact match, because databases and spreadsheets change

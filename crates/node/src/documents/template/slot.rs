@@ -1,10 +1,11 @@
 //! Slots: the values in a catalog's template that contain `${column}` placeholders, and the rules for filling them from
 //! a row.
 
-use tenure_document::catalog::TemplatePiece as Piece;
+use tenure_document::{catalog::TemplatePiece as Piece, flow::spec::ParamItem};
 use tenure_system::percent;
 
 use super::{
+    items,
     place::{FieldKind, check_connection},
     row::{Cell, Row},
 };
@@ -79,6 +80,25 @@ impl Slot {
             check_connection(&filled, is_whole)?;
         }
         Ok(Some(filled))
+    }
+
+    /// Returns the items of a list, if this template value is a single placeholder that stands for some in this row.
+    /// Otherwise, [`Slot::fill`] applies.
+    pub(super) fn items(&self, row: Option<&Row<'_>>) -> Result<Option<Vec<ParamItem>>, String> {
+        let ([Piece::Column { name, is_lowered, .. }], Some(row)) = (self.pieces.as_slice(), row) else {
+            return Ok(None);
+        };
+        let is_list = match self.place {
+            FieldKind::Item => true,
+            // Text stays text here, even if it looks like an array.
+            FieldKind::Param => !self.is_secret && row.find(name)?.is_some_and(|json| json.get().starts_with('[')),
+            FieldKind::Id | FieldKind::Secret | FieldKind::Connection | FieldKind::Plain => false,
+        };
+        if !is_list {
+            return Ok(None);
+        }
+        let value = row.read(name)?.filter(|json| json.get() != "null");
+        value.map(|json| items::parse(name, json, *is_lowered)).transpose()
     }
 
     /// Returns the flow ID that the row would produce if its values were trimmed and in lower case. Returns `None` if a
