@@ -31,7 +31,8 @@ const ADDED: Additions = &[
 ];
 
 /// The additions to the fields of a catalog document itself. Its templates are checked like flow documents.
-pub const ADDED_TO_CATALOGS: Additions = &[("each", Release(0, 5, 0)), ("templates", Release(0, 5, 0))];
+pub const ADDED_TO_CATALOGS: Additions =
+    &[("each", Release(0, 5, 0)), ("split", Release(0, 5, 0)), ("templates", Release(0, 5, 0))];
 
 /// All [additions](Additions) to flow documents, oldest first. Each connector lists its own.
 pub static LATER: LazyLock<Vec<(&str, Release)>> = LazyLock::new(|| {
@@ -309,7 +310,8 @@ mod tests {
     #[test]
     fn the_new_fields_of_a_catalog_are_refused_beside_release_0_4() {
         let node = NodeName::new("n1").unwrap();
-        for (field, value) in [("each", json!("/feeds")), ("templates", json!([{ "flow": {} }]))] {
+        let split = json!({ "param": "s", "max": 1 });
+        for (field, value) in [("each", json!("/feeds")), ("split", split), ("templates", json!([{ "flow": {} }]))] {
             let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": {}, field: value });
             let catalog: CatalogDocument = serde_json::from_value(catalog).unwrap();
             let place = |version| unread_catalog(&catalog, [(&node, version)].into_iter()).map(|it| it.place);

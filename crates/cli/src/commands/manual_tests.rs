@@ -91,7 +91,7 @@ fn every_catalog_example_creates_a_flow_from_a_sample_row() {
     let sources = text.lines().filter(|line| line.starts_with("| `{")).filter_map(|line| line.split('`').nth(1));
     all.extend(sources.map(|source| (page.to_owned(), format!("catalog: c\nfrom: {source}\nflow: {template}\n"))));
     let row = r#"{"feed_id": 7, "customer": "acme", "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true,
-                  "slug": "acme", "feeds": [{"feed_id": 7, "protocol": "tcp", "host": "h"}]}"#;
+                  "slug": "acme", "symbols": ["A"], "feeds": [{"feed_id": 7, "protocol": "tcp", "host": "h"}]}"#;
     for (page, example) in all {
         let read = LoadedDocuments::from_text(&page, &example);
         assert_eq!(read.errors, [], "{example}");

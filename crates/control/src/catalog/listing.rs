@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use tenure_document::{flow::Document, id::FlowId};
+use tenure_document::{catalog::ListSplit, flow::Document, id::FlowId};
+
+use super::split;
+use crate::cluster_state::ClusterState;
 
 /// A row that cannot be converted to a flow.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -59,6 +62,9 @@ pub struct Listing {
     formers: Vec<FormerReading>,
     /// Notices for the user about the list as a whole.
     pub notices: Vec<String>,
+    /// The catalog's `split`. Each row is added with its complete list, because the division depends on the flows that
+    /// exist when the listing is compared with them.
+    pub split: Option<ListSplit>,
 }
 
 impl Listing {
@@ -79,9 +85,29 @@ impl Listing {
         self.bad.push(bad);
     }
 
-    /// Returns the documents of the good rows, ordered by ID.
-    pub fn documents(&self) -> impl Iterator<Item = &Document> {
-        self.good.values().map(|document| &**document)
+    /// Returns the flows of the good rows, ordered by the rows' IDs.
+    pub fn flows<'a>(&'a self, state: &'a ClusterState) -> impl Iterator<Item = Document> + 'a {
+        self.good.values().flat_map(move |row| match &self.split {
+            Some(list) => split::divide(list, Document::clone(row), state).unwrap_or_default(),
+            None => vec![Document::clone(row)],
+        })
+    }
+
+    /// Replaces each good row with its parts, and lets each bad row stand for all of its existing parts.
+    pub(super) fn divide(&mut self, state: &ClusterState) {
+        if let Some(list) = self.split.take() {
+            for row in std::mem::take(&mut self.good).into_values() {
+                match split::divide(&list, *row, state) {
+                    Ok(parts) => parts.into_iter().for_each(|part| self.add(Ok(part))),
+                    Err(bad) => self.add(Err(bad)),
+                }
+            }
+        }
+        for rows in [&mut self.bad_ids, &mut self.resembled] {
+            let parts = rows.iter().flat_map(|row| split::stored_parts(state, row).into_values());
+            let ids = Vec::from_iter(parts.map(|flow| &flow.document.id).filter(|id| !self.good.contains_key(*id)));
+            rows.extend(ids.into_iter().cloned());
+        }
     }
 
     /// Remembers the flow document that release 0.2.0 produced from a catalog row, if the current release produces a

@@ -14,6 +14,7 @@ mod diff;
 mod listing;
 pub mod reconciler;
 mod removals;
+pub mod split;
 mod status;
 mod survey;
 mod waves;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_document::{flow::Document, id::FlowId};
 
-use super::{BadRow, CatalogSync, ChangedFields, Listing, MIN_TOLERATED, Owner, waves::interrupts};
+use super::{BadRow, CatalogSync, ChangedFields, Listing, MIN_TOLERATED, Owner, split, waves::interrupts};
 use crate::{cluster_state::ClusterState, store_entry::Flow};
 
 /// If more than one in this many catalog rows is bad, the fault probably lies in the catalog's template or source
@@ -20,7 +20,7 @@ const MAX_UNREACHED_FLOWS: usize = 256;
 /// counted but not listed.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Survey {
-    /// How many rows there are, bad ones included.
+    /// How many rows there are, bad ones included. A row that `split` divides counts once for each of its flows.
     pub rows: usize,
     /// The rows that need a new flow, because their flow does not exist or is being removed.
     pub new: BTreeMap<FlowId, Box<Document>>,
@@ -42,6 +42,11 @@ pub struct Survey {
     pub(super) claimed: BTreeMap<FlowId, Option<Box<Document>>>,
     /// The catalog's existing flows that have no valid row.
     lost: Vec<FlowId>,
+    /// Whether the catalog has `split`.
+    is_split: bool,
+    /// The rows with a part that cannot be written. Until the next read, their parts are neither changed nor removed,
+    /// because they may have items that were meant for that part.
+    held_rows: BTreeSet<FlowId>,
 }
 
 impl Survey {
@@ -49,6 +54,8 @@ impl Survey {
     pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
         let is_own = |flow: &Flow| !flow.forget && ownership_conflict(flow, owner, adopt, state).is_none();
         listing.keep_former_readings(|id| Some(&*state.flows.get(id).filter(|it| is_own(&it.value))?.value.document));
+        let is_split = listing.split.is_some();
+        listing.divide(state);
         let owned = || state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, owner)).map(|(id, _)| id);
         let is_listed = |id: &FlowId| listing.has(id) || listing.resembled.contains(id);
         let is_of_another = |id: &FlowId| {
@@ -63,6 +70,7 @@ impl Survey {
             claimed: listing.bad_ids.into_iter().filter(is_of_another).map(|id| (id, None)).collect(),
             bad: listing.bad,
             notices: listing.notices,
+            is_split,
             ..Survey::default()
         };
         for (id, document) in listing.good {
@@ -77,7 +85,58 @@ impl Survey {
                 survey.add_change(&flow.document, document);
             }
         }
+        if is_split {
+            survey.hold_rows_with_conflicts(owner, adopt, state);
+        }
         survey
+    }
+
+    /// Creates no new parts for a row if the catalog may not change one of the row's existing parts. That flow would
+    /// keep its items, so they would be read twice.
+    fn hold_rows_with_conflicts(&mut self, owner: &Owner, adopt: bool, state: &ClusterState) {
+        let reported: BTreeSet<FlowId> = self.bad.iter().filter_map(|row| row.flow.clone()).collect();
+        for row in BTreeSet::from_iter(self.new.keys().map(split::row_of)) {
+            let mut parts = split::stored_parts(state, &row).into_values().filter(|flow| !flow.forget);
+            let conflict = parts.find_map(|flow| Some((flow, ownership_conflict(flow, owner, adopt, state)?)));
+            let Some((flow, why)) = conflict else { continue };
+            if !reported.contains(&flow.document.id) {
+                self.bad.push(BadRow::of(flow.document.id.clone(), why));
+                self.rows += 1;
+            }
+            self.rows -= split::remove_parts(&mut self.new, &row);
+            self.hold_row_of(&flow.document.id);
+        }
+    }
+
+    /// Makes a row bad because its flow cannot be written.
+    pub(super) fn reject_row(&mut self, row: BadRow) {
+        if let Some(id) = &row.flow {
+            self.new.remove(id);
+            self.changed.remove(id);
+            self.hold_row_of(id);
+            if let Some(document) = self.claimed.get_mut(id) {
+                *document = None;
+                self.bad.retain(|known| known.flow != row.flow);
+            }
+        }
+        self.bad.push(row);
+    }
+
+    /// Holds the changes and removals of all parts of the row that the flow `id` belongs to.
+    fn hold_row_of(&mut self, id: &FlowId) {
+        if self.is_split {
+            let row = split::row_of(id);
+            split::remove_parts(&mut self.changed, &row);
+            self.held_rows.insert(row);
+        } else {
+            // The row may still have later parts from the time when the catalog had `split`.
+            self.held_rows.insert(id.clone());
+        }
+    }
+
+    /// True if the flow is a part of a row whose changes and removals are held.
+    pub(super) fn is_held(&self, id: &FlowId) -> bool {
+        self.held_rows.contains(&split::row_of(id))
     }
 
     /// Returns the documents of the flows that must be created or changed.
@@ -113,6 +172,8 @@ impl Survey {
             flow.is_some_and(|flow| ownership_conflict(&flow.value, owner, adopt, state).is_none())
         };
         let outdated = self.changed.keys().chain(&self.lost).chain(self.bad.iter().filter_map(|row| row.flow.as_ref()));
+        let held = self.held_rows.iter().flat_map(|row| split::stored_parts(state, row).into_values());
+        let outdated = outdated.chain(held.map(|flow| &flow.document.id));
         let mut unreached = BTreeSet::new();
         for id in outdated.filter(|id| sync.keeps_position(id) && may_change(id)) {
             unreached.insert(id);
@@ -135,10 +196,18 @@ impl Survey {
         }
         self.bad.retain(|row| row.flow.as_ref().is_none_or(|id| !arrived.contains(id)));
         for id in &arrived {
-            if let Some(document) = self.claimed.remove(id).flatten() {
+            if let Some(document) = self.claimed.remove(id).flatten()
+                && !self.is_held(id)
+            {
                 self.add_change(&state.flows[id].value.document, document);
             }
         }
+    }
+
+    /// True if `id` is a later part of a row whose first part has yet to be changed. If the row is no longer divided,
+    /// that change gives the first part the items of this one.
+    pub(super) fn awaits_first_part(&self, id: &FlowId) -> bool {
+        split::as_later_part(id).is_some_and(|(row, _)| self.changed.contains_key(&row))
     }
 
     /// Returns the flows whose update would interrupt them, each with the document fields that change.

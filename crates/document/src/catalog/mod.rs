@@ -54,6 +54,10 @@ pub struct CatalogDocument {
     /// belong to no catalog. If `false`, such a row is reported as bad. Default: `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adopt: bool,
+    /// Divides a parameter that is a long list among several flows, for example `{ param: symbols, max: 100 }`.
+    /// Default: each row has one flow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split: Option<ListSplit>,
     /// The template: a flow document whose values may contain placeholders. `${column}` inserts a column's value.
     /// `${/column/field}` inserts a field from a column that contains JSON. `${lower(column)}` inserts the value in
     /// lower case. `${column|default}` inserts the default if the value is missing or null. Write `$${` for a literal
@@ -212,6 +216,17 @@ pub enum RowFormat {
     Csv,
 }
 
+/// Divides a row's list among several flows. The first flow has the row's ID, and the others have `.part2`, `.part3`
+/// and so on after it. An item stays on its flow for as long as it is in the list, unless you lower `max`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ListSplit {
+    /// The name of the parameter that holds the list.
+    pub param: String,
+    /// The largest number of items that one flow gets. Minimum: 1.
+    pub max: u32,
+}
+
 /// Controls when a flow is removed after its row has disappeared from the catalog.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -285,6 +300,9 @@ impl CatalogDocument {
         }
         if let Some(pointer) = self.each.as_ref().filter(|pointer| !pointer.starts_with('/')) {
             add("each", format!("{pointer:?} is not a JSON pointer to a column; write one such as /feeds"));
+        }
+        if self.split.as_ref().is_some_and(|split| split.max == 0) {
+            add("split.max", "must be at least 1".to_owned());
         }
         let pointers = match &self.from {
             RowSource::Http(HttpRows { url, items, item, .. }) => {

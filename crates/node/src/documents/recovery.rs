@@ -23,7 +23,7 @@ const MAX_VISITED_NODES: usize = 500_000;
 
 /// The values that are tried for a missing key. Each required field of a flow or a catalog accepts one of them.
 static PLACEHOLDERS: LazyLock<TreeNode> = LazyLock::new(|| {
-    let text = "[x, 1s, {}, { env: X }, { at: /x }, { ndjson: {} }, { stdout: {} }, { file: { path: x } }, standby]";
+    let text = "[x, 1s, {}, { env: X }, { at: /x }, { ndjson: {} }, { stdout: {} }, { file: { path: x } }, standby, 1]";
     tree::parse(&Piece { text, line: 1, column: 1, json: false }).expect("the placeholders are valid YAML")
 });
 

@@ -15,13 +15,14 @@ mod place;
 mod row;
 mod sample;
 mod slot;
+mod split;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
-use tenure_control::catalog::BadRow;
+use tenure_control::catalog::{BadRow, split::as_later_part};
 use tenure_document::{
-    catalog::CatalogDocument,
+    catalog::{CatalogDocument, ListSplit},
     flow::{
         Document,
         spec::{SpecProblem, Values},
@@ -51,6 +52,7 @@ pub struct Template {
     /// The templates that a row selects from. There is at least one, and all have the same `id`.
     flows: Vec<FlowTemplate>,
     secrets: Vec<String>,
+    split: Option<ListSplit>,
 }
 
 impl Template {
@@ -68,6 +70,14 @@ impl Template {
         let mut problems = Vec::new();
         let flows = FlowTemplate::parse_all(catalog, &mut problems);
         let is_parsed = problems.is_empty();
+        if let Some(ListSplit { param, .. }) = catalog.split.as_ref().filter(|_| is_parsed) {
+            let found = Vec::from_iter(flows.iter().filter_map(|flow| flow.require_list(param)));
+            if found.is_empty() {
+                let message = format!("the template has no parameter {param}; add it under `params`");
+                problems.push(SpecProblem { path: "split.param".to_owned(), message });
+            }
+            problems.extend(found.into_iter().filter_map(Result::err));
+        }
         if flows[0].id().is_none() && problems.iter().all(|it| it.path != "flow.id") {
             let message = "must contain a column that identifies the row, as in \"c.${feed_id}\"";
             problems.push(flows[0].problem("id", message));
@@ -86,7 +96,8 @@ impl Template {
         }
         let compared = catalog.only.keys().chain(flows.iter().flat_map(|flow| flow.only.keys())).map(String::as_str);
         let each = catalog.each.as_ref().map(|pointer| Each::new(pointer, used().chain(compared)));
-        (Template { each, only: catalog.only.clone(), flows, secrets: catalog.secrets.clone() }, problems)
+        let (secrets, split) = (catalog.secrets.clone(), catalog.split.clone());
+        (Template { each, only: catalog.only.clone(), flows, secrets, split }, problems)
     }
 
     /// Returns all errors in a catalog's templates that do not depend on the rows.
@@ -111,7 +122,7 @@ impl Template {
     }
 
     /// Builds the flows for a row of the list: one for each element of `each`, or else one for the row itself. Those
-    /// that `where` excludes are left out. `number` is the row's number, for errors.
+    /// that `where` excludes are left out. `split` is not applied yet. `number` is the row's number, for errors.
     pub fn fill<'a>(
         &'a self,
         number: usize,
@@ -128,6 +139,11 @@ impl Template {
         })
     }
 
+    /// Returns the size of the values such as `^/symbols`, which [`Template::fill`] reads again for each element.
+    pub fn enclosing_bytes(&self, json: &RawValue) -> usize {
+        self.expand(json).enclosing_bytes()
+    }
+
     fn expand<'a>(&'a self, json: &'a RawValue) -> Expansion<'a> {
         Expansion::of(json, self.each.as_ref())
     }
@@ -141,7 +157,9 @@ impl Template {
         let shortened = |text: &str| text[..text.floor_char_boundary(MAX_ROW_ERROR_BYTES)].to_owned();
         let mut bad = BadRow { flow: None, why: format!("{name}: {}", shortened(why)), invalid_id: None };
         let Some((id, row)) = self.flows[0].id().zip(row) else { return bad };
-        if let Some(flow) = id.fill(Some(&row)).ok().flatten().and_then(|id| FlowId::new(&id).ok()) {
+        let flow = id.fill(Some(&row)).ok().flatten().and_then(|id| FlowId::new(&id).ok());
+        // A bad row must not claim a flow that `split` has created for another row.
+        if let Some(flow) = flow.filter(|id| self.split.is_none() || as_later_part(id).is_none()) {
             return BadRow::of(flow, shortened(why));
         }
         bad.invalid_id = id.normalised(&row).map(|id| shortened(&id));
@@ -156,9 +174,13 @@ impl Template {
         if !filter::selects(&self.only, row)? {
             return Ok(None);
         }
-        let document = self.choose(row)?.document(Some(row)).map_err(|problem| problem.to_string())?;
+        let template = self.choose(row)?;
+        let document = template.document(Some(row)).map_err(|problem| problem.to_string())?;
         let all = |problems: Vec<SpecProblem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        Ok(Some(checked(document).map_err(all)?.into_document()))
+        let Some(split) = &self.split else { return Ok(Some(checked(document).map_err(all)?.into_document())) };
+        template.check_filled_list(&split.param, &document)?;
+        checked(split::largest_part(split, &document)?).map_err(all)?;
+        Ok(Some(document))
     }
 
     /// Returns the first template that the row matches.

@@ -83,6 +83,7 @@ fn check_applicable(state: &ClusterState, document: &CatalogDocument) -> Result<
     if state.lacks(needs) && existing.is_none_or(|existing| existing.document != *document) {
         return Err(BackendError::MissingFeature(needs));
     }
+    let splits = existing.and_then(|existing| existing.document.split.as_ref()).zip(document.split.as_ref());
     match existing {
         Some(existing) if existing.forget => Err(BackendError::WrongState(format!(
             "{name} is being removed; apply it again once the removal has finished"
@@ -90,6 +91,10 @@ fn check_applicable(state: &ClusterState, document: &CatalogDocument) -> Result<
         Some(existing) if !document.flow.keeps_ids_of(&existing.document.flow) => Err(BackendError::Invalid(format!(
             "cannot change flow.id of {name}: positions are stored by flow ID, so every feed would start \
              again from scratch. If you intend that, first remove the catalog together with its flows"
+        ))),
+        Some(_) if splits.is_some_and(|(old, new)| old.param != new.param) => Err(BackendError::Invalid(format!(
+            "cannot change split.param of {name}: the items would be divided again, and resume from the positions of \
+             other items. Keep the parameter's name, or first remove the catalog together with its flows"
         ))),
         Some(_) | None => Ok(()),
     }

@@ -2,12 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use serde::Serialize;
+use tenure_codec::list::MAX_LIST_ROWS;
 use tenure_control::catalog::Listing;
 use tenure_document::{
-    catalog::{CatalogDocument, RowFormat},
+    catalog::{CatalogDocument, ListSplit, RowFormat},
     flow::{
         Document,
-        spec::{HasSecrets, Secret},
+        spec::{HasSecrets, Param, Secret},
     },
 };
 use tenure_pipeline::{row_reader::RowReader, world::World};
@@ -44,13 +46,20 @@ impl Lister {
         let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the catalog's rows"))??;
         template.check_list(&rows)?;
         let (mut listing, format) = (Listing::default(), rows.format);
+        listing.split.clone_from(&catalog.split);
         listing.notices = template.notices(rows.rows());
         let (mut progress, was_wrong) = (ListProgress::default(), format == Some(RowFormat::Yaml));
         for (row, number) in rows.into_iter().zip(1..) {
             let mut former = template.former_flow(&row, format);
             former.iter_mut().try_for_each(|document| progress.seal(document, keyring))?;
+            let mut enclosing_bytes = None;
             for mut flow in template.fill(number, &row) {
-                flow.iter_mut().try_for_each(|document| progress.seal(document, keyring))?;
+                if let Ok(document) = &mut flow {
+                    progress.seal(document, keyring)?;
+                    catalog.split.iter().try_for_each(|split| progress.count_parts(split, document))?;
+                } else {
+                    progress.count_bad_row(*enclosing_bytes.get_or_insert_with(|| template.enclosing_bytes(&row)))?;
+                }
                 former.take().into_iter().for_each(|former| listing.add_former(former, Some(&flow), was_wrong));
                 listing.add(flow);
                 progress.step(&*self.world).await;
@@ -68,13 +77,46 @@ struct ListProgress {
     steps: usize,
     /// The total size of the flow documents, as JSON.
     bytes: usize,
+    /// The number of flows that `split` makes.
+    parts: usize,
+    /// The total size of the values that bad rows have read from their enclosing rows.
+    bad_row_bytes: usize,
 }
 
 impl ListProgress {
     /// Seals a document's secrets. Fails if the documents are now too large.
     fn seal(&mut self, document: &mut Document, keyring: &Keyring) -> Result<(), String> {
         keyring.seal(document);
-        self.bytes += serde_json::to_vec(document).map_or(0, |json| json.len());
+        self.count_bytes(json_len(&*document))
+    }
+
+    /// Counts the flows that a row's list needs, before any of them is built. Fails if they are too many or too large.
+    fn count_parts(&mut self, split: &ListSplit, row: &Document) -> Result<(), String> {
+        let items = row.params.get(&split.param).and_then(Param::items).unwrap_or_default();
+        let parts = items.len().div_ceil(split.max.max(1) as usize).max(1);
+        self.parts += parts;
+        if self.parts > MAX_LIST_ROWS {
+            return Err(format!("`split` makes more than {MAX_LIST_ROWS} flows; raise `max`, or use several catalogs"));
+        }
+        self.count_bytes((parts - 1) * json_len(row).saturating_sub(json_len(&items)))
+    }
+
+    /// Limits the work on bad rows, which have no documents to count. With `each`, every element reads the values of its
+    /// enclosing row again, so the time would otherwise be quadratic in the size of that row.
+    fn count_bad_row(&mut self, enclosing_bytes: usize) -> Result<(), String> {
+        self.bad_row_bytes += enclosing_bytes;
+        if self.bad_row_bytes > MAX_FLOW_BYTES {
+            let most = MAX_FLOW_BYTES >> 20;
+            return Err(format!(
+                "the bad rows of this catalog repeat more than {most} MiB of `^/` values; correct the elements of \
+                 `each`, or shorten those values"
+            ));
+        }
+        Ok(())
+    }
+
+    fn count_bytes(&mut self, bytes: usize) -> Result<(), String> {
+        self.bytes += bytes;
         if self.bytes > MAX_FLOW_BYTES {
             let most = MAX_FLOW_BYTES >> 20;
             return Err(format!(
@@ -90,5 +132,38 @@ impl ListProgress {
         if self.steps.is_multiple_of(STEPS_PER_YIELD) {
             world.sleep(Duration::from_millis(1)).await;
         }
+    }
+}
+
+fn json_len(value: &impl Serialize) -> usize {
+    serde_json::to_vec(value).map_or(0, |json| json.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_list_is_rejected_if_its_bad_rows_repeat_a_large_enclosing_value() {
+        let mut progress = ListProgress::default();
+        let (rows, why) = (1..10_000).find_map(|rows| Some((rows, progress.count_bad_row(1 << 20).err()?))).unwrap();
+        assert!(rows == 161 && why.contains("more than 160 MiB"), "{rows}: {why}");
+    }
+
+    #[test]
+    fn a_list_is_rejected_before_split_makes_too_many_or_too_large_flows() {
+        let rows_until_error = |label_bytes: usize| {
+            let row: Document = serde_json::from_value(json!({
+                "id": "a", "labels": { "l": "x".repeat(label_bytes) }, "params": { "s": Vec::from_iter(0..10_000) },
+                "source": { "tcp": { "address": "h:1" } }, "codec": { "lines": {} }, "sink": { "stdout": {} },
+            }))
+            .unwrap();
+            let (mut progress, split) = (ListProgress::default(), ListSplit { param: "s".to_owned(), max: 1 });
+            (1..20).find_map(|rows| Some((rows, progress.count_parts(&split, &row).err()?))).unwrap()
+        };
+        assert!(matches!(rows_until_error(1), (11, why) if why.contains("more than 100000 flows")));
+        assert!(matches!(rows_until_error(20_000), (1, why) if why.contains("exceed 160 MiB")));
     }
 }

@@ -62,8 +62,10 @@ fn affects_guarantees(path: &str) -> bool {
 
 fn rows(catalog: &CatalogDocument) -> String {
     let row = catalog.each.as_ref().map_or_else(|| "row".to_owned(), |pointer| format!("element of {pointer}"));
+    let per =
+        catalog.split.as_ref().map(|it| format!(" for every {} items of `{}`", it.max, it.param)).unwrap_or_default();
     format!(
-        "each {row} becomes one flow, and the list is read from {} every {}\nif a read fails or a row is bad, the \
+        "each {row} becomes one flow{per}, and the list is read from {} every {}\nif a read fails or a row is bad, the \
          existing flows keep running unchanged",
         catalog.from.kind(),
         show::span(catalog.every.0)

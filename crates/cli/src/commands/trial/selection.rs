@@ -3,8 +3,14 @@
 use std::time::Duration;
 
 use tenure_codec::list::RowList;
-use tenure_control::catalog::BadRow;
-use tenure_document::{catalog::CatalogDocument, flow::Spec};
+use tenure_control::{
+    catalog::{BadRow, split::divide},
+    cluster_state::ClusterState,
+};
+use tenure_document::{
+    catalog::CatalogDocument,
+    flow::{Document, Spec},
+};
 use tenure_identity::http;
 use tenure_lists::RowSources;
 use tenure_node::documents::{LoadedDocuments, Template};
@@ -38,7 +44,8 @@ pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands:
         let name = &catalog.catalog;
         let failed = |why: String| Failure::failed(format!("cannot read the rows of the catalog {name}: {why}"));
         let (template, rows) = read(catalog, &sources).await.map_err(failed)?;
-        for row in rows.rows().iter().zip(1..).flat_map(|(row, number)| template.fill(number, row)) {
+        let filled = rows.rows().iter().zip(1..).flat_map(|(row, number)| template.fill(number, row));
+        for row in filled.flat_map(|row| parts(catalog, row)) {
             match row {
                 Ok(flow) if wanted.is_none_or(|id| flow.id.as_str() == id) => {
                     if wanted.is_none() {
@@ -71,6 +78,15 @@ async fn read(catalog: &CatalogDocument, sources: &RowSources) -> Result<(Templa
     template.check_list(&rows)?;
     template.notices(rows.rows()).iter().for_each(|notice| note(notice));
     Ok((template, rows))
+}
+
+/// Returns the flows that a row would have in a cluster that does not run the catalog yet.
+fn parts(catalog: &CatalogDocument, row: Result<Document, BadRow>) -> Vec<Result<Document, BadRow>> {
+    let Some(split) = &catalog.split else { return vec![row] };
+    match row.and_then(|row| divide(split, row, &ClusterState::default())) {
+        Ok(parts) => parts.into_iter().map(Ok).collect(),
+        Err(bad) => vec![Err(bad)],
+    }
 }
 
 fn listed(ids: &[String]) -> String {

@@ -45,8 +45,10 @@ impl Reader {
         if put.is_empty() && !are_claims_unknown(case) {
             self.shift_hours(case, &mut sync);
             let policy = case.catalog.value.document.removals;
-            remove =
-                self.removals.next(&mut sync, policy, case.known.has_backlog, |due| removable(state, due.iter()).len());
+            let must_wait = |id: &FlowId| {
+                (case.known.has_backlog)(id) || self.survey.awaits_first_part(id) || self.survey.is_held(id)
+            };
+            remove = self.removals.next(&mut sync, policy, must_wait, |due| removable(state, due.iter()).len());
         }
         let is_at_rest = put.is_empty() && remove.is_empty() && sync == *case.sync;
         (!is_at_rest).then(|| self.commit(put, remove, Some(sync)))

@@ -12,7 +12,7 @@ use tenure_document::{
 
 use super::{CatalogCase, Effect, Input, ListReaderId};
 use crate::{
-    catalog::{BadRow, Catalog, CatalogStatus, Listing, Owner, Survey, removals::Removals, status::MAX_LISTED},
+    catalog::{Catalog, CatalogStatus, Listing, Owner, Survey, removals::Removals, status::MAX_LISTED},
     cluster_state::Stored,
     coordinator::{BatchResult, Leadership},
 };
@@ -118,7 +118,7 @@ impl Reader {
             // changed in the meantime.
             Input::CommitFinished(..) => self.writing = Writing::Next(now.after(COMMIT_RETRY_DELAY)),
             Input::Unwritable(_, row) => {
-                self.reject_row(row);
+                self.survey.reject_row(row);
                 self.writing = Writing::Next(now);
             }
         }
@@ -158,18 +158,6 @@ impl Reader {
             self.report_at = now.after(REPORT_INTERVAL);
             effects.push(Effect::Report(self.status(case)));
         }
-    }
-
-    fn reject_row(&mut self, row: BadRow) {
-        if let Some(id) = &row.flow {
-            self.survey.new.remove(id);
-            self.survey.changed.remove(id);
-            if let Some(document) = self.survey.claimed.get_mut(id) {
-                *document = None;
-                self.survey.bad.retain(|known| known.flow != row.flow);
-            }
-        }
-        self.survey.bad.push(row);
     }
 
     fn take_read(&mut self, CatalogCase { now, known, catalog, .. }: CatalogCase<'_>) {

@@ -76,6 +76,11 @@ impl<'r> Expansion<'r> {
         (!self.enclosing.is_empty()).then(|| Row::default().within(&self.enclosing))
     }
 
+    /// Returns the total size of the values that the catalog reads from the enclosing row.
+    pub(super) fn enclosing_bytes(&self) -> usize {
+        self.enclosing.values().flatten().flatten().map(|json| json.get().len()).sum()
+    }
+
     /// Names the row at `index` in errors. `number` is the number of the row in the list.
     pub(super) fn name(&self, number: usize, index: usize) -> String {
         match self.each.filter(|_| self.elements.is_ok()) {

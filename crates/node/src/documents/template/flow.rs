@@ -68,6 +68,37 @@ impl FlowTemplate {
         all
     }
 
+    /// Checks that the parameter `name` can be a list. Returns `None` if there is no such parameter.
+    pub(super) fn require_list(&self, name: &str) -> Option<Result<(), SpecProblem>> {
+        let part = self.param(name)?;
+        Some(match &part.shape {
+            Shape::List(_) => Ok(()),
+            Shape::Slot(slot) if !slot.is_secret && slot.pieces.len() == 1 => Ok(()),
+            Shape::Slot(_) | Shape::Fixed(_) | Shape::Map(_) => {
+                let message = "`split` needs a list; write one, or a placeholder for a column that is not a secret";
+                Err(self.problem(&part.path, message))
+            }
+        })
+    }
+
+    /// Fails if a row has filled the parameter `name` with anything but a list. The value is not converted, because the
+    /// parameter would then change its type when `split` is removed.
+    pub(super) fn check_filled_list(&self, name: &str, document: &Document) -> Result<(), String> {
+        let Some(Part { path, shape: Shape::Slot(slot) }) = self.param(name) else { return Ok(()) };
+        if document.params.get(name).and_then(spec::Param::items).is_some() {
+            return Ok(());
+        }
+        let column = slot::columns(&slot.pieces).next().unwrap_or(name);
+        Err(format!(
+            "{path}: `split` needs a list, but {column} is not an array; write [\"${{{column}}}\"] in the template"
+        ))
+    }
+
+    fn param(&self, name: &str) -> Option<&Part> {
+        let path = format!("params.{name}");
+        self.parts.iter().find(|part| part.path == path)
+    }
+
     /// Builds a catalog error for the field at `path`. The error points to the part of the catalog that sets the field.
     pub(super) fn problem(&self, path: &str, message: &str) -> SpecProblem {
         let origin = match &self.entry {

@@ -105,6 +105,13 @@ fn a_list_is_rejected_if_each_finds_no_array_or_too_many_rows() {
 }
 
 #[test]
+fn only_the_enclosing_values_that_a_template_uses_count_for_each_element() {
+    let template = template(json!({ "each": "/feeds", "flow.params.s": "${^/s}", "flow.params.t": "${^/absent|x}" }));
+    let rows = list(json!([{ "s": "abc", "unused": "abc", "feeds": [{}, {}] }]));
+    assert_eq!(template.enclosing_bytes(&rows.rows()[0]), r#""abc""#.len());
+}
+
+#[test]
 fn without_each_a_caret_is_part_of_a_column_name() {
     let flows = fill(&template(json!({ "flow.id": "c.${^/id}" })), &list(json!([{ "^/id": 1, "id": 2 }])));
     assert_eq!(field(&flows, "/id"), json!(["c.1"]));
@@ -196,4 +203,54 @@ fn an_array_that_cannot_be_a_list_parameter_makes_its_row_bad() {
     }
     let found = errors(json!({ "flow.params.s": ["${key}"], "secrets": ["key"] }));
     assert!(found[0].starts_with("flow.params.s.0: key is a secret"), "{found:?}");
+}
+
+#[test]
+fn with_split_only_each_part_of_a_list_must_fit_into_a_document() {
+    let rows = list(json!([{ "id": 1, "s": Vec::from_iter((0..10_000).map(|n| format!("{n:040}"))) }]));
+    let with_max = |max: u32| {
+        fill(&template(json!({ "flow.params.s": "${s}", "split": { "param": "s", "max": max } })), &rows).remove(0)
+    };
+    assert_eq!(with_max(100)["params"]["s"].as_array().map(Vec::len), Some(10_000));
+    assert!(with_max(9000)["why"].as_str().unwrap().contains("the document is too long"));
+}
+
+#[test]
+fn with_split_a_row_has_a_list_and_an_id_that_leaves_room_for_its_parts() {
+    let template = template(json!({ "flow.params.s": ["${s|null}"], "split": { "param": "s", "max": 2 } }));
+    let rows = json!([
+        { "id": 1, "s": "[\"a\"]" }, { "id": 2, "s": "a" }, { "id": 3 }, { "id": "1.part2" }, { "id": "x".repeat(120) },
+    ]);
+    let flows = fill(&template, &list(rows));
+    assert_eq!(field(&flows, "/params/s"), json!([["a"], ["a"], [], null, null]));
+    assert!(flows[3]["id"].is_null() && flows[3]["why"].as_str().unwrap().contains("give the row another ID"));
+    assert!(flows[4]["why"].as_str().unwrap().starts_with("id: is too long"));
+}
+
+#[test]
+fn split_does_not_change_the_type_of_a_parameter() {
+    let template = template(json!({ "flow.params.s": "${symbols|null}", "split": { "param": "s", "max": 2 } }));
+    let rows = json!([
+        { "id": 1, "symbols": ["a"] }, { "id": 2, "symbols": "[\"a\"]" }, { "id": 3, "symbols": "a" }, { "id": 4 },
+    ]);
+    let flows = fill(&template, &list(rows));
+    assert_eq!(field(&flows, "/params/s"), json!([["a"], null, null, null]));
+    for bad in &flows[1..] {
+        assert!(bad["id"].is_string() && bad["why"].as_str().unwrap().contains(r#"write ["${symbols}"]"#), "{bad}");
+    }
+}
+
+#[test]
+fn split_needs_a_parameter_that_can_be_a_list() {
+    for (param, max, expected) in [
+        ("s", 0, "split.max: must be at least 1"),
+        ("nothing", 1, "split.param: the template has no parameter nothing"),
+        ("text", 1, "flow.params.text: `split` needs a list"),
+        ("key", 1, "flow.params.key: `split` needs a list"),
+    ] {
+        let params = json!({ "s": "${s}", "text": "a", "key": "${key}" });
+        let found =
+            errors(json!({ "flow.params": params, "secrets": ["key"], "split": { "param": param, "max": max } }));
+        assert!(matches!(&found[..], [only] if only.starts_with(expected)), "{found:?}");
+    }
 }

@@ -93,8 +93,8 @@ impl CatalogBackend for ServerBackend {
             let update = CatalogUpdate { document: &document, keep, restores: None, stamp: &Stamp::default() };
             let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), update)?;
             let listing = self.lister.list(document.clone(), &keyring).await.map_err(BackendError::Unreadable)?;
-            let samples = listing.documents().take(MAX_PREVIEW_SAMPLES).map(HasSecrets::hidden).collect();
             let snapshot = self.read_model.snapshot();
+            let samples = listing.flows(snapshot.records()).take(MAX_PREVIEW_SAMPLES).map(|it| it.hidden()).collect();
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
             let state = snapshot.records();
             let earlier = state.syncs.get(&document.catalog).filter(|_| !catalogs::changes_flows(state, &document));

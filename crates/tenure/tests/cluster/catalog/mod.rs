@@ -16,3 +16,4 @@ mod prune;
 mod rollout_control;
 mod secrets;
 mod sources;
+mod split;

@@ -1,0 +1,115 @@
+//! Divides a row's long list among several flows, called parts.
+//!
+//! Each part has its own position, and the parts of a row are not changed at the same moment. An item that moved between
+//! two existing parts could therefore lose or repeat records. So the stored flows are the record of the assignment, and
+//! these rules apply:
+//!
+//! - An item stays on the part that has it. If several have it, the first one keeps it.
+//! - A new item goes to the first part with room, or else to a new part.
+//! - An item that no longer fits, because `max` was lowered, goes to a new part. The reconciler creates flows before it
+//!   changes any, so the new part has the item before the old part loses it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tenure_document::{
+    catalog::ListSplit,
+    flow::{
+        Document,
+        spec::{Param, ParamItem},
+    },
+    id::{BadName, FlowId},
+};
+
+use super::BadRow;
+use crate::{cluster_state::ClusterState, store_entry::Flow};
+
+/// The text between a row's ID and the number of a part. The first part has just the row's ID, so that a flow keeps its
+/// position when its catalog starts to use `split`.
+const PART_MARK: &str = ".part";
+
+/// Returns the ID of a row's part. Numbers start at 1.
+///
+/// # Errors
+/// Fails if the ID is too long.
+pub fn part_id(row: &FlowId, number: u32) -> Result<FlowId, BadName> {
+    if number == 1 { Ok(row.clone()) } else { FlowId::new(&format!("{row}{PART_MARK}{number}")) }
+}
+
+/// Returns the row's ID and the part's number, if `id` has the form of any part but the first.
+pub fn as_later_part(id: &FlowId) -> Option<(FlowId, u32)> {
+    let (row, digits) = id.as_str().rsplit_once(PART_MARK)?;
+    let number = digits.parse().ok().filter(|number| *number > 1 && !digits.starts_with('0'))?;
+    Some((FlowId::new(row).ok()?, number))
+}
+
+/// Returns the ID of the row that a part belongs to.
+pub(super) fn row_of(part: &FlowId) -> FlowId {
+    as_later_part(part).map_or_else(|| part.clone(), |(row, _)| row)
+}
+
+/// Removes all parts of a row from `flows`, and returns how many there were.
+pub(super) fn remove_parts(flows: &mut BTreeMap<FlowId, Box<Document>>, row: &FlowId) -> usize {
+    let prefix = format!("{row}{PART_MARK}");
+    let from_prefix = FlowId::new(&prefix).into_iter().flat_map(|start| flows.range(start..)).map(|(id, _)| id);
+    let later = from_prefix.take_while(|id| id.as_str().starts_with(&prefix)).filter(|id| row_of(id) == *row);
+    let parts: Vec<FlowId> = later.chain([row]).cloned().collect();
+    parts.iter().filter_map(|id| flows.remove(id)).count()
+}
+
+/// Returns the existing flows of a row by their numbers. Those of another catalog count too, because they keep their
+/// items when they are handed over.
+pub(super) fn stored_parts<'s>(state: &'s ClusterState, row: &FlowId) -> BTreeMap<u32, &'s Flow> {
+    let prefix = format!("{row}{PART_MARK}");
+    let from_prefix = FlowId::new(&prefix).into_iter().flat_map(|start| state.flows.range(start..));
+    let later = from_prefix
+        .take_while(|(id, _)| id.as_str().starts_with(&prefix))
+        .filter_map(|(id, flow)| as_later_part(id).filter(|(owner, _)| owner == row).map(|(_, number)| (number, flow)));
+    state.flows.get(row).map(|flow| (1, flow)).into_iter().chain(later).map(|(n, flow)| (n, &*flow.value)).collect()
+}
+
+/// Returns the flows for a row whose document has the complete list. An empty list has no flows, and a document without
+/// the list stays as it is.
+///
+/// # Errors
+/// Fails if the ID of a part is too long.
+pub fn divide(split: &ListSplit, mut row: Document, state: &ClusterState) -> Result<Vec<Document>, BadRow> {
+    let Some(Param::List(items)) = row.params.get_mut(&split.param) else { return Ok(vec![row]) };
+    let items = std::mem::take(items);
+    let document = |(number, items): (u32, Vec<ParamItem>)| -> Result<Document, BadRow> {
+        let id = part_id(&row.id, number).map_err(|error| BadRow::of(row.id.clone(), error.to_string()))?;
+        let mut part = Document { id, ..row.clone() };
+        part.params.insert(split.param.clone(), Param::List(items));
+        Ok(part)
+    };
+    let parts = assign(split, &items, &stored_parts(state, &row.id));
+    parts.into_iter().filter(|(_, items)| !items.is_empty()).map(document).collect()
+}
+
+fn assign(split: &ListSplit, items: &[ParamItem], stored: &BTreeMap<u32, &Flow>) -> BTreeMap<u32, Vec<ParamItem>> {
+    let max = split.max.max(1) as usize;
+    // Items are compared as text, so that an item stays where it is if the list changes 7 to "7".
+    let mut unplaced = BTreeMap::from_iter(items.iter().map(|item| (item.to_string(), item)));
+    let (mut parts, mut subscribed) = (BTreeMap::new(), BTreeSet::new());
+    for (number, flow) in stored.iter().filter(|(_, flow)| !flow.forget) {
+        let own = flow.document.params.get(&split.param).and_then(Param::items).unwrap_or_default();
+        let own = Vec::from_iter(own.iter().map(ToString::to_string));
+        parts.insert(*number, Vec::from_iter(own.iter().filter_map(|item| unplaced.remove(item)).take(max).cloned()));
+        subscribed.extend(own);
+    }
+    let rest = items.iter().filter_map(|item| unplaced.remove(&item.to_string())).cloned();
+    let (mut for_new_parts, added): (Vec<_>, Vec<_>) = rest.partition(|item| subscribed.contains(&item.to_string()));
+
+    // A part that is still being removed cannot be created yet. Only new items may wait for that.
+    let may_wait = for_new_parts.is_empty();
+    let mut added = added.into_iter();
+    for part in parts.values_mut() {
+        part.extend(added.by_ref().take(max - part.len()));
+    }
+    for_new_parts.extend(added);
+    let free = (1..).filter(|number| stored.get(number).is_none_or(|flow| flow.forget && may_wait));
+    parts.extend(free.zip(for_new_parts.chunks(max).map(<[_]>::to_vec)));
+    parts
+}
+
+#[cfg(test)]
+mod tests;
