@@ -37,15 +37,16 @@ fn check(converter: &dyn Converter, message: &[u8]) {
 }
 
 macro_rules! format_targets {
-    ($($target:ident, $seeds:ident: $decode:expr, $seed:expr;)*) => {$(
+    ($($target:ident, $seeds:ident: $decode:expr, $($seed:expr),+;)*) => {$(
         pub(crate) fn $target(data: &[u8]) {
             static CONVERTER: LazyLock<JsonConverter> = LazyLock::new(|| converter_for($decode));
             check(&*CONVERTER, data);
         }
 
         pub(crate) fn $seeds() -> Vec<Vec<u8>> {
-            assert!(converter_for($decode).convert(&$seed, None).is_ok(), "the seed is valid");
-            vec![$seed.to_vec()]
+            let (converter, seeds) = (converter_for($decode), vec![$($seed.to_vec()),+]);
+            assert!(seeds.iter().all(|seed| converter.convert(seed, None).is_ok()), "the seeds are valid");
+            seeds
         }
     )*};
 }
@@ -55,5 +56,7 @@ format_targets! {
     msgpack, msgpack_seeds: json!("msgpack"), sample!("order.msgpack");
     protobuf, protobuf_seeds:
         json!({ "protobuf": { "descriptors": "order.desc", "message": "shop.Order" } }), sample!("order.pb");
-    xml, xml_seeds: json!("xml"), sample!("order.xml");
+    xml, xml_seeds: json!("xml"), sample!("order.xml"),
+        b"<!DOCTYPE a [<!ENTITY nbsp '&#160;'>]><a b='?c&d=&euro;'>&nbsp;R & D;</a>",
+        b"<\0a\0/\0>\0", b"<\0\0\0a\0\0\0/\0\0\0>\0\0\0";
 }

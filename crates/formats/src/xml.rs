@@ -1,20 +1,21 @@
-//! Converts an XML document to JSON. Entities that the document declares are never expanded.
+//! Converts an XML document to JSON.
 
-use std::{borrow::Cow, collections::HashMap};
+mod encoding;
+mod references;
 
-use encoding_rs::{Encoding, UTF_8};
+use std::collections::HashMap;
+
+use encoding_rs::Encoding;
 use quick_xml::{
-    Reader, XmlVersion,
-    escape::resolve_xml_entity,
-    events::{BytesRef, BytesStart, Event},
+    Reader,
+    events::{BytesStart, Event},
 };
 
+use self::{encoding::text_of, references::References};
 use crate::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, invalid};
 
 /// Maximum number of different names among the attributes and children of one element.
 const MAX_NAMES_PER_ELEMENT: usize = 10_000;
-/// The number of bytes in which the XML declaration is looked for.
-const MAX_DECLARATION_BYTES: usize = 200;
 
 /// An element whose end has not been read yet.
 #[derive(Default)]
@@ -29,12 +30,17 @@ struct OpenElement {
 }
 
 impl OpenElement {
-    fn start(tag: &BytesStart<'_>, size: usize, max_bytes: usize) -> Result<OpenElement, DecodeError> {
+    fn start(
+        tag: &BytesStart<'_>,
+        references: &References,
+        size: usize,
+        max_bytes: usize,
+    ) -> Result<OpenElement, DecodeError> {
         let mut element = OpenElement { name: tag.name().as_ref().to_owned(), size, ..OpenElement::default() };
         for attribute in tag.attributes().with_checks(false) {
             let attribute = attribute.map_err(invalid)?;
             let mut json = JsonWriter::new(max_bytes);
-            json.scalar(&attribute.normalized_value(XmlVersion::Implicit1_0).map_err(invalid)?)?;
+            json.scalar(&references.attribute(&attribute.value)?)?;
             element.add(format!("@{}", attribute.key.as_ref()), json)?;
         }
         Ok(element)
@@ -76,12 +82,14 @@ pub(crate) fn decode(message: &[u8], charset: Option<&'static Encoding>, out: &m
     let text = text_of(message, charset)?;
     let mut reader = Reader::from_str(&text);
     reader.config_mut().expand_empty_elements = true;
+    reader.config_mut().allow_dangling_amp = true;
+    let mut references = References::default();
     let (mut current, mut enclosing) = (OpenElement::default(), Vec::new());
     loop {
         match reader.read_event().map_err(|error| invalid(format!("{error}, at byte {}", reader.error_position())))? {
             Event::Start(_) if enclosing.len() == MAX_NESTING_DEPTH => return Err(DecodeError::TooDeep),
             Event::Start(tag) => {
-                let child = OpenElement::start(&tag, current.size, out.max_bytes)?;
+                let child = OpenElement::start(&tag, &references, current.size, out.max_bytes)?;
                 enclosing.push(std::mem::replace(&mut current, child));
             }
             Event::End(_) => {
@@ -92,36 +100,14 @@ pub(crate) fn decode(message: &[u8], charset: Option<&'static Encoding>, out: &m
             }
             Event::Text(text) => current.text.push_str(&text.xml10_content()),
             Event::CData(text) => current.text.push_str(&text.xml10_content()),
-            Event::GeneralRef(reference) => current.text.push_str(&resolve(&reference)?),
-            Event::Empty(_) | Event::Comment(_) | Event::Decl(_) | Event::PI(_) | Event::DocType(_) => (),
+            Event::GeneralRef(reference) => references.resolve(&reference.xml10_content(), &mut current.text)?,
+            Event::DocType(doctype) => references.read_doctype(&doctype.xml10_content()),
+            Event::Empty(_) | Event::Comment(_) | Event::Decl(_) | Event::PI(_) => (),
             Event::Eof if !enclosing.is_empty() => return Err(invalid(format!("<{}> is not closed", current.name))),
             Event::Eof if matches!(current.members[..], [(_, 1, _)]) && current.text.trim_ascii().is_empty() => {
                 return current.write(out);
             }
             Event::Eof => return Err(invalid("it must consist of exactly one root element")),
         }
-    }
-}
-
-fn resolve(reference: &BytesRef<'_>) -> Result<Cow<'static, str>, DecodeError> {
-    if let Some(character) = reference.resolve_char_ref().map_err(invalid)? {
-        return Ok(character.to_string().into());
-    }
-    let name = reference.xml10_content();
-    resolve_xml_entity(&name).map(Cow::Borrowed).ok_or_else(|| invalid(format!("the entity &{name}; is not supported")))
-}
-
-/// Decodes a message. A declared encoding applies only to text that is not UTF-8, because declarations are often wrong.
-fn text_of<'m>(message: &'m [u8], charset: Option<&'static Encoding>) -> Result<Cow<'m, str>, DecodeError> {
-    let declared = || {
-        let start = String::from_utf8_lossy(&message[..message.len().min(MAX_DECLARATION_BYTES)]);
-        let Ok(Event::Decl(declaration)) = Reader::from_str(&start).read_event() else { return None };
-        Encoding::for_label(declaration.encoding()?.ok()?.as_bytes())
-    };
-    let encoding = if std::str::from_utf8(message).is_ok() { None } else { charset.or_else(declared) };
-    // A byte order mark takes precedence.
-    match encoding.unwrap_or(UTF_8).decode(message) {
-        (text, _, false) => Ok(text),
-        (_, used, true) => Err(invalid(format!("it is not valid {}", used.name()))),
     }
 }
