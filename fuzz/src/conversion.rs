@@ -23,10 +23,14 @@ fn converter_for(decode: Value) -> JsonConverter {
     let flow = json!({ "id": "a", "source": { "kafka": kafka }, "codec": codec, "sink": { "stdout": {} } });
     let spec = serde_json::from_value::<Document>(flow).expect("a document").check().expect("a valid document");
     let format = spec.codec.binary_format().expect("the document has `decode`");
-    let converter = JsonConverter::new(&spec, format, sample!("order.desc")).expect("valid descriptors");
+    let converter = JsonConverter::new(&spec, format, sample!("kinds.desc")).expect("valid descriptors");
     let [schema, reference] = [sample!("order.avsc"), sample!("money.avsc")].map(String::from_utf8_lossy);
     converter.add_schema(1, &schema, &[reference.into()]);
     converter
+}
+
+fn protobuf_type(message: &str) -> Value {
+    json!({ "protobuf": { "descriptors": "kinds.desc", "message": message } })
 }
 
 fn check(converter: &dyn Converter, message: &[u8]) {
@@ -54,8 +58,8 @@ macro_rules! format_targets {
 format_targets! {
     avro, avro_seeds: json!("avro"), [b"\0\0\0\0\x01", sample!("order.avro")].concat();
     msgpack, msgpack_seeds: json!("msgpack"), sample!("order.msgpack");
-    protobuf, protobuf_seeds:
-        json!({ "protobuf": { "descriptors": "order.desc", "message": "shop.Order" } }), sample!("order.pb");
+    protobuf, protobuf_seeds: protobuf_type("shop.Order"), sample!("order.pb");
+    protobuf_kinds, kinds_seeds: protobuf_type("kinds.All"), sample!("kinds.pb");
     xml, xml_seeds: json!("xml"), sample!("order.xml"),
         b"<!DOCTYPE a [<!ENTITY nbsp '&#160;'>]><a b='?c&d=&euro;'>&nbsp;R & D;</a>",
         b"<\0a\0/\0>\0", b"<\0\0\0a\0\0\0/\0\0\0>\0\0\0";

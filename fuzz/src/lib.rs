@@ -105,6 +105,7 @@ targets! {
     "Avro with the ID of its schema": conversion::avro, avro_seeds;
     "MessagePack": conversion::msgpack, msgpack_seeds;
     "Protobuf": conversion::protobuf, protobuf_seeds;
+    "Protobuf with groups, extensions, oneofs and Google's types": conversion::protobuf_kinds, kinds_seeds;
     "XML": conversion::xml, xml_seeds;
     "patterns, and lines to match": regex::regex, seeds;
     "compressed streams and messages, in any chunks": decompression::decompression, seeds;

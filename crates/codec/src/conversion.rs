@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use encoding_rs::Encoding;
 
-use crate::record::Rejected;
+use crate::record::{MAX_VALID_REJECTED_BYTES, Rejected};
 
 /// Converts the messages of one connection to text.
 pub trait Converter: Debug + Send + Sync {
@@ -69,6 +69,17 @@ impl Rejected {
                 self.context_mut().is_unconverted = false;
             }
             Err(error) => self.add_replay_note(&error),
+        }
+    }
+
+    /// Returns to the `stored` message if a replay has rejected its JSON, and a sink could keep only the start of that.
+    pub fn revert_if_too_large(&mut self, stored: &Rejected) {
+        if self.raw.len() > MAX_VALID_REJECTED_BYTES {
+            let converted = std::mem::replace(self, stored.clone());
+            self.set_count(converted.count());
+            self.remove_replay_note();
+            let why = converted.replay_note().unwrap_or(&converted.error);
+            self.add_replay_note(&format!("it can be converted, but its JSON is rejected: {why}"));
         }
     }
 }

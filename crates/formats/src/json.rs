@@ -11,7 +11,7 @@ pub(crate) const MAX_NESTING_DEPTH: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
-    #[error("its JSON would have more than {0} bytes; raise the codec's `max_line`")]
+    #[error("its JSON would have more than {0} bytes; raise the codec's `max_line`, or send smaller messages")]
     TooLarge(usize),
     #[error("it is nested more than {MAX_NESTING_DEPTH} levels deep")]
     TooDeep,
@@ -59,6 +59,15 @@ impl JsonWriter {
         io::Write::write_fmt(self, format_args!("{json}")).map_err(|_| DecodeError::TooLarge(self.max_bytes))
     }
 
+    /// Writes one character of JSON's syntax, which is much quicker than formatting it.
+    fn punctuation(&mut self, byte: u8) -> Written {
+        if self.text.len() >= self.max_bytes {
+            return Err(DecodeError::TooLarge(self.max_bytes));
+        }
+        self.text.push(byte);
+        Ok(())
+    }
+
     /// Writes a string, a number, a boolean or null.
     pub(crate) fn scalar(&mut self, value: &(impl Serialize + ?Sized)) -> Written {
         serde_json::to_writer(&mut *self, value).map_err(|_| DecodeError::TooLarge(self.max_bytes))
@@ -84,17 +93,17 @@ impl JsonWriter {
     }
 
     pub(crate) fn array(&mut self, items: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
-        self.nested(['[', ']'], items)
+        self.nested(*b"[]", items)
     }
 
     pub(crate) fn object(&mut self, members: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
-        self.nested(['{', '}'], members)
+        self.nested(*b"{}", members)
     }
 
     /// Starts an item of an array.
     pub(crate) fn item(&mut self) -> Result<&mut JsonWriter, DecodeError> {
         if !matches!(self.text.last(), Some(b'[' | b'{')) {
-            self.raw(',')?;
+            self.punctuation(b',')?;
         }
         Ok(self)
     }
@@ -102,18 +111,18 @@ impl JsonWriter {
     /// Starts a member of an object.
     pub(crate) fn key(&mut self, name: &str) -> Result<&mut JsonWriter, DecodeError> {
         self.item()?.scalar(name)?;
-        self.raw(':').map(|()| self)
+        self.punctuation(b':').map(|()| self)
     }
 
-    fn nested(&mut self, [open, close]: [char; 2], content: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
+    fn nested(&mut self, [open, close]: [u8; 2], content: impl FnOnce(&mut JsonWriter) -> Written) -> Written {
         if self.depth == MAX_NESTING_DEPTH {
             return Err(DecodeError::TooDeep);
         }
-        self.raw(open)?;
+        self.punctuation(open)?;
         self.depth += 1;
         content(self)?;
         self.depth -= 1;
-        self.raw(close)
+        self.punctuation(close)
     }
 }
 

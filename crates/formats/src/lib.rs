@@ -27,13 +27,18 @@ use crate::{
 
 /// Maximum number of characters of a library's error, which may quote the message.
 const MAX_ERROR_CHARS: usize = 300;
+/// The JSON of a message may exceed the size limit for messages if it is at most this many times as large as the
+/// message. The JSON of a GTFS feed is about five times as large.
+const MAX_JSON_FACTOR: usize = 8;
+/// Maximum size of such JSON, in bytes. It is the highest `max_line`, so the pipeline and the spool can hold the JSON.
+const MAX_JSON_BYTES: usize = 64 * 1024 * 1024;
 
 /// Converts the messages of one connection to JSON.
 #[derive(Debug)]
 pub struct JsonConverter {
     decoder: FormatDecoder,
     has_envelope: bool,
-    max_json_bytes: usize,
+    max_message_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -57,7 +62,7 @@ impl JsonConverter {
             BinaryFormat::Xml => FormatDecoder::Xml,
         };
         let has_envelope = spec.source.get::<KafkaSource>().is_some_and(KafkaSource::has_envelope);
-        Ok(JsonConverter { decoder, has_envelope, max_json_bytes: max_message_bytes(&spec.codec) as usize })
+        Ok(JsonConverter { decoder, has_envelope, max_message_bytes: max_message_bytes(&spec.codec) as usize })
     }
 }
 
@@ -69,7 +74,8 @@ impl Converter for JsonConverter {
             return Ok(json.trim_end().to_owned());
         }
         let envelope = split_envelope(message).filter(|_| self.has_envelope);
-        let (data, mut out) = (envelope.map_or(message, |(_, data)| data), JsonWriter::new(self.max_json_bytes));
+        let data = envelope.map_or(message, |(_, data)| data);
+        let mut out = JsonWriter::new((data.len() * MAX_JSON_FACTOR).min(MAX_JSON_BYTES).max(self.max_message_bytes));
         let (name, result) = match &self.decoder {
             FormatDecoder::Avro(schemas) => ("Avro", schemas.decode(envelope, &mut out)),
             FormatDecoder::Msgpack => ("MessagePack", msgpack::decode(data, &mut out)),

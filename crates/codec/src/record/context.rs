@@ -307,6 +307,11 @@ impl Rejected {
         self.error = format!("{}{REPLAY_NOTE}{why}", self.error).into();
     }
 
+    /// Returns the reason that [`Rejected::add_replay_note`] has added.
+    pub(crate) fn replay_note(&self) -> Option<&str> {
+        self.error.get(self.context.as_ref()?.error_bytes? + REPLAY_NOTE.len()..)
+    }
+
     /// Undoes [`Rejected::add_replay_note`].
     pub(crate) fn remove_replay_note(&mut self) {
         let length = self.context.as_mut().and_then(|context| context.error_bytes.take());

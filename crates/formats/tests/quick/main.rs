@@ -1,10 +1,13 @@
 //! Converts messages without a node.
 
+mod protobuf;
 mod xml;
 
 use serde_json::{Value, json};
 use tenure_document::flow::Document;
 use tenure_formats::JsonConverter;
+
+const DESCRIPTORS: &[u8] = include_bytes!("../../../tenure/tests/samples/kinds.desc");
 
 /// Returns the converter of a Kafka flow. `kafka` has further settings of the source.
 fn converter(decode: Value, mut kafka: Value) -> JsonConverter {
@@ -12,5 +15,5 @@ fn converter(decode: Value, mut kafka: Value) -> JsonConverter {
     let codec = json!({ "ndjson": { "decode": decode } });
     let flow = json!({ "id": "a", "source": { "kafka": kafka }, "codec": codec, "sink": { "stdout": {} } });
     let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
-    JsonConverter::new(&spec, spec.codec.binary_format().unwrap(), &[]).unwrap()
+    JsonConverter::new(&spec, spec.codec.binary_format().unwrap(), DESCRIPTORS).unwrap()
 }

@@ -85,7 +85,9 @@ impl RejectedReplay {
                 continue;
             }
             self.replayer.set_rejection_time(at.saturating_mul(1_000));
+            let rejected = batch.rejected.len();
             let left = self.replay_copies(&exact, record.count(), &mut batch, &mut filtered);
+            batch.rejected[rejected..].iter_mut().for_each(|again| again.revert_if_too_large(&record));
             replayed.push(id);
             if left > 0 {
                 record.set_count(left);

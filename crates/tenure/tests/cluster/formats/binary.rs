@@ -131,6 +131,49 @@ fn field(number: u8, content: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
+async fn a_gtfs_feed_of_ten_megabytes_is_stored_with_the_default_limits_under_a_memory_cap() {
+    const TRIPS: usize = 14_000;
+    let event = |number| field(number, &[&b"\x08\x3c\x10"[..], &varint(1_767_625_445)].concat());
+    let stop = |at: u8| field(2, &[vec![8, at], event(2), event(3), field(4, b"de:0123"), vec![0x28, 0]].concat());
+    let stops = Vec::from_iter((1..=20).flat_map(stop));
+    let entity = |id: usize| field(2, &[field(1, format!("trip-{id:05}").as_bytes()), field(3, &stops)].concat());
+    let feed = Vec::from_iter(field(1, &field(1, b"2.0")).into_iter().chain((0..TRIPS).flat_map(entity)));
+    assert!(feed.len() > 10_000_000, "{}", feed.len());
+    let upstream = Upstream::start(move |mut client| {
+        client.request();
+        client.respond("200 OK", &feed);
+    });
+    let descriptors = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/samples/kinds.desc");
+    let decode = json!({ "protobuf": { "descriptors": descriptors, "message": "transit.FeedMessage" } });
+    let source = json!({ "http": { "url": upstream.url("http"), "every": "1h" } });
+    let columns = json!({
+        "id": "/id", "version": "^/header/gtfs_realtime_version", "time": "/trip_update/stop_time_update/19/arrival/time",
+    });
+    let node = capped_node().await;
+    node.apply(&flow(source, json!({ "decode": decode, "each": "/entity" }), columns)).await;
+    let rows = node.rows("concat_ws(' ', id, version, time)", TRIPS).await;
+    assert_eq!(rows, Vec::from_iter((0..TRIPS).map(|id| format!("trip-{id:05} 2.0 1767625445"))));
+    assert_eq!(node.rejected(), [""; 0]);
+    figure(format!("a GTFS feed of 10 MB is stored with a peak of {} MiB", node.peak_memory()));
+}
+
+#[tokio::test]
+async fn a_message_stays_replayable_if_a_replay_rejects_its_json_and_that_is_too_large_to_keep() {
+    let message = field(7, &vec![0; 12 * MIB]);
+    let node = Node::running(&document(ingest(), &protobuf("shop.Order.Line"))).await;
+    assert_eq!(node.post(message.clone()).await.0, 204);
+    let settings = json!({ "decode": protobuf("shop.Order"), "each": "/wrong" });
+    node.apply(&flow(ingest(), settings, json!({ "raw": "^/seq" }))).await;
+    node.cli("flow rejected f --replay --yes");
+    assert_eq!(node.select("length(raw)", "tenure_rejected"), [message.len().to_string()]);
+    assert!(node.select("error", "tenure_rejected")[0].contains("its JSON is rejected"));
+
+    node.apply(&flow(ingest(), json!({ "decode": protobuf("shop.Order") }), json!({ "raw": "/seq" }))).await;
+    node.cli("flow rejected f --replay --yes");
+    assert_eq!(node.rows("raw", 1).await, ["0"]);
+}
+
+#[tokio::test]
 async fn oversized_and_deeply_nested_messages_are_rejected_under_a_memory_cap() {
     let nested = |depth, wrap: &dyn Fn(&[u8]) -> Vec<u8>| (0..depth).fold(Vec::new(), |inner, _| wrap(&inner));
     let in_any = |inner: &[u8]| field(12, &[field(1, b"/shop.Order"), field(2, inner)].concat());
@@ -140,10 +183,9 @@ async fn oversized_and_deeply_nested_messages_are_rejected_under_a_memory_cap() 
         (
             protobuf("shop.Order"),
             vec![
-                (nested(2_000, &|inner| field(13, inner)), "recursion limit"),
+                (nested(2_000, &|inner| field(13, inner)), "levels deep"),
                 (nested(2_000, &in_any), "levels deep"),
-                (field(14, &vec![1; 14 * MIB]), "tags and values"),
-                (field(8, b"\x10\x01").repeat(3 * MIB), "tags and values"),
+                (b"\x42\x00".repeat(MIB), "would have more than"),
                 (b"\x3a\xff\xff\xff\xff\x0f".to_vec(), "buffer underflow"),
             ],
         ),
