@@ -1,12 +1,15 @@
 //! Converts Avro to JSON, with the schema that each message names. A union becomes its value, and a logical type becomes
 //! a number or a time that a column can store.
 
+mod schema;
+
 use std::{collections::HashMap, fmt, sync::Arc};
 
 use apache_avro::{
-    AvroResult, BigDecimal, Schema,
+    BigDecimal, Schema,
+    error::Details,
     reader::datum::GenericDatumReader,
-    schema::{NamespaceRef, ResolvedSchema},
+    schema::{NamesRef, ResolvedSchema},
     types::Value,
     util::{max_allocation_bytes, max_decode_recursion_depth},
 };
@@ -38,15 +41,15 @@ struct ParsedSchema {
 }
 
 impl ParsedSchema {
-    fn parse(schema: &str, references: &[String]) -> AvroResult<ParsedSchema> {
-        let (schema, references) = Schema::parse_str_with_list(schema, references)?;
+    fn parse(schema: &str, references: &[String]) -> Result<ParsedSchema, DecodeError> {
         ParsedSchema::try_new(
-            references.into_iter().chain([schema]).collect(),
+            schema::parse_all(references.iter().map(String::as_str).chain([schema]))?,
             |all| ResolvedSchema::new_with_schemata(all.iter().collect()),
             |all, names| {
                 GenericDatumReader::builder(&all[all.len() - 1]).resolved_writer_schemata(names.clone()).build()
             },
         )
+        .map_err(invalid)
     }
 }
 
@@ -57,7 +60,7 @@ impl fmt::Debug for ParsedSchema {
 }
 
 #[derive(Debug)]
-pub(crate) struct AvroSchemas(Mutex<HashMap<u32, Arc<AvroResult<ParsedSchema>>>>);
+pub(crate) struct AvroSchemas(Mutex<HashMap<u32, Arc<Result<ParsedSchema, DecodeError>>>>);
 
 impl AvroSchemas {
     pub(crate) fn new() -> AvroSchemas {
@@ -87,49 +90,43 @@ impl AvroSchemas {
         let parsed = parsed.ok_or_else(|| invalid(format!("the registry has no schema {id}")))?;
         let unusable = |why| invalid(format!("schema {id} is not a valid Avro schema: {why}"));
         let parsed = parsed.as_ref().as_ref().map_err(unusable)?;
-        let value = parsed.borrow_reader().read_value(&mut data).map_err(invalid)?;
+        let value = parsed.borrow_reader().read_value(&mut data).map_err(|error| match error.details() {
+            Details::MemoryAllocation { .. } => invalid(format!(
+                "its values would need more than {} MiB of memory; check its schema ID, or send smaller messages",
+                MAX_AVRO_MEMORY_BYTES >> 20
+            )),
+            Details::DecodeRecursionLimit { .. } => DecodeError::TooDeep,
+            _ => invalid(&error),
+        })?;
         if !data.is_empty() {
             return Err(invalid(format!("it has {} bytes more than schema {id} describes", data.len())));
         }
         let all = parsed.borrow_all();
-        write(&value, TypeOf { schema: &all[all.len() - 1], namespace: None, names: parsed.borrow_names() }, out)
+        write(&value, &all[all.len() - 1], parsed.borrow_names().get_names(), out)
     }
 }
 
-/// The schema of a value, which is needed for the scale of a decimal.
-#[derive(Clone, Copy)]
-struct TypeOf<'s> {
-    schema: &'s Schema,
-    namespace: NamespaceRef<'s>,
-    names: &'s ResolvedSchema<'s>,
-}
-
-fn write(value: &Value, of: TypeOf<'_>, out: &mut JsonWriter) -> Written {
-    let part = |schema| TypeOf { schema, ..of };
-    match (value, of.schema) {
+/// Writes a value. Its schema is needed for the scale of a decimal.
+fn write(value: &Value, schema: &Schema, names: &NamesRef<'_>, out: &mut JsonWriter) -> Written {
+    match (value, schema) {
         (_, Schema::Ref { name }) => {
-            let found = of.names.get_names().get_key_value(&*name.fully_qualified_name(of.namespace));
-            let (name, schema) = found.ok_or_else(|| invalid(format!("the type {name} is not defined")))?;
-            write(value, TypeOf { schema, namespace: name.namespace(), ..of }, out)
+            write(value, names.get(name).ok_or_else(|| invalid("a type is not defined"))?, names, out)
         }
         (Value::Union(index, value), Schema::Union(union)) => {
-            write(value, part(&union.variants()[*index as usize]), out)
+            write(value, &union.variants()[*index as usize], names, out)
         }
         (Value::Array(items), Schema::Array(array)) => {
-            out.array(|out| items.iter().try_for_each(|item| write(item, part(&array.items), out.item()?)))
+            out.array(|out| items.iter().try_for_each(|item| write(item, &array.items, names, out.item()?)))
         }
         (Value::Map(entries), Schema::Map(map)) => {
             // The detection of repeated records requires that a message always gives the same text.
             let mut entries = Vec::from_iter(entries);
             entries.sort_by_key(|(key, _)| *key);
-            out.object(|out| entries.iter().try_for_each(|(key, value)| write(value, part(&map.types), out.key(key)?)))
+            out.object(|out| entries.iter().try_for_each(|(key, value)| write(value, &map.types, names, out.key(key)?)))
         }
         (Value::Record(values), Schema::Record(record)) => out.object(|out| {
-            let namespace = record.name.namespace().or(of.namespace);
-            for ((name, value), field) in values.iter().zip(&record.fields) {
-                write(value, TypeOf { schema: &field.schema, namespace, ..of }, out.key(name)?)?;
-            }
-            Ok(())
+            let mut fields = values.iter().zip(&record.fields);
+            fields.try_for_each(|((name, value), field)| write(value, &field.schema, names, out.key(name)?))
         }),
         (Value::Decimal(digits), Schema::Decimal(schema)) => {
             decimal(&BigDecimal::new(digits.clone().into(), schema.scale.try_into().unwrap_or(i64::MAX)), out)

@@ -121,9 +121,9 @@ impl SchemaLoader {
     async fn references(&self, direct: Vec<SchemaReference>) -> Result<Vec<String>, Reason> {
         let (mut paths, mut ordered) = (Vec::new(), Vec::new());
         // Each entry is a schema, and those of its references that have not been visited. The first one is the root.
-        let mut open = vec![(None, direct)];
+        let mut open = vec![(None, direct.into_iter())];
         while let Some((_, remaining)) = open.last_mut() {
-            let Some(SchemaReference { subject, version }) = remaining.pop() else {
+            let Some(SchemaReference { subject, version }) = remaining.next() else {
                 ordered.extend(open.pop().and_then(|(schema, _)| schema));
                 continue;
             };
@@ -137,7 +137,7 @@ impl SchemaLoader {
             }
             let found =
                 self.get(&path).await?.ok_or_else(|| invalid(format!("it refers to the missing {path:.200}")))?;
-            open.push((Some(found.schema), found.references.unwrap_or_default()));
+            open.push((Some(found.schema), found.references.unwrap_or_default().into_iter()));
             paths.push(path);
         }
         Ok(ordered)

@@ -1,5 +1,6 @@
 //! Converts messages without a node.
 
+mod avro;
 mod protobuf;
 mod xml;
 

@@ -100,7 +100,7 @@ async fn avro_waits_for_its_registry_and_keeps_the_messages_that_it_cannot_decod
         node.select("hex(raw)", "tenure_rejected"),
         Vec::from_iter(messages[1..5].iter().map(hex::encode_upper))
     );
-    let causes = ["has no schema 2", "does not start with the ID", "allocate", "recursion"];
+    let causes = ["has no schema 2", "does not start with the ID", "MiB of memory", "levels deep"];
     for (error, cause) in node.select("error", "tenure_rejected").iter().zip(causes) {
         assert!(error.to_lowercase().contains(&cause.to_lowercase()), "{error}");
     }
