@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use tenure_codec::conversion::Converter;
+use tenure_codec::conversion::{Converter, SchemaFormat};
 use tenure_document::flow::Document;
 use tenure_formats::JsonConverter;
 
@@ -15,8 +15,12 @@ macro_rules! sample {
 }
 
 fn converter_for(decode: Value) -> JsonConverter {
+    converter_with(decode == "avro", decode)
+}
+
+fn converter_with(has_registry: bool, decode: Value) -> JsonConverter {
     let mut kafka = json!({ "brokers": "h:1", "topic": "t", "envelope": "confluent" });
-    if decode == "avro" {
+    if has_registry {
         kafka["registry"] = json!({ "url": "http://h" });
     }
     let codec = json!({ "ndjson": { "decode": decode } });
@@ -25,7 +29,7 @@ fn converter_for(decode: Value) -> JsonConverter {
     let format = spec.codec.binary_format().expect("the document has `decode`");
     let converter = JsonConverter::new(&spec, format, sample!("kinds.desc")).expect("valid descriptors");
     let [schema, reference] = [sample!("order.avsc"), sample!("money.avsc")].map(String::from_utf8_lossy);
-    converter.add_schema(1, &schema, &[reference.into()]);
+    converter.add_schema(1, SchemaFormat::Avro, &schema, &[reference.into()]);
     converter
 }
 
@@ -38,6 +42,26 @@ fn check(converter: &dyn Converter, message: &[u8]) {
         Ok(json) => assert!(serde_json::from_str::<IgnoredAny>(&json).is_ok(), "{json}"),
         Err(error) => assert!(error.len() < 2048 && !error.contains(char::is_control), "{error:?}"),
     }
+}
+
+/// The text up to the first NUL is a schema, and the rest is the data of a message with that schema.
+pub(crate) fn registry_schema(input: &[u8]) {
+    static CONVERTERS: LazyLock<[JsonConverter; 2]> =
+        LazyLock::new(|| [json!("avro"), protobuf_type("shop.Order")].map(|decode| converter_with(true, decode)));
+    let mut parts = input.splitn(2, |byte| *byte == 0);
+    let schema = String::from_utf8_lossy(parts.next().unwrap_or_default());
+    let message = [b"\0\0\0\0\x02", parts.next().unwrap_or_default()].concat();
+    for (converter, format) in CONVERTERS.iter().zip([SchemaFormat::Avro, SchemaFormat::Protobuf]) {
+        converter.add_schema(2, format, &schema, &[String::from_utf8_lossy(sample!("money.avsc")).into()]);
+        check(converter, &message);
+    }
+}
+
+pub(crate) fn schema_seeds() -> Vec<Vec<u8>> {
+    vec![
+        [sample!("order.avsc"), b"\0", sample!("order.avro")].concat(),
+        [sample!("order.proto"), b"\0\0", sample!("order.pb")].concat(),
+    ]
 }
 
 macro_rules! format_targets {

@@ -106,6 +106,7 @@ targets! {
     "MessagePack": conversion::msgpack, msgpack_seeds;
     "Protobuf": conversion::protobuf, protobuf_seeds;
     "Protobuf with groups, extensions, oneofs and Google's types": conversion::protobuf_kinds, kinds_seeds;
+    "a registry's Avro or Protobuf schema, and a message": conversion::registry_schema, schema_seeds;
     "XML": conversion::xml, xml_seeds;
     "patterns, and lines to match": regex::regex, seeds;
     "compressed streams and messages, in any chunks": decompression::decompression, seeds;

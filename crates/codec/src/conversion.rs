@@ -7,6 +7,7 @@ use std::fmt::Debug;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use encoding_rs::Encoding;
+use serde::Deserialize;
 
 use crate::record::{MAX_VALID_REJECTED_BYTES, Rejected};
 
@@ -34,7 +35,22 @@ pub trait Converter: Debug + Send + Sync {
     }
 
     /// Adds a schema from a registry. `references` are the schemas that it uses, directly or indirectly.
-    fn add_schema(&self, _id: u32, _schema: &str, _references: &[String]) {}
+    fn add_schema(&self, _id: u32, _format: SchemaFormat, _schema: &str, _references: &[String]) {}
+}
+
+/// The format that a registry's schema describes. The names are those of the registry's `schemaType`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum SchemaFormat {
+    /// An Avro schema.
+    Avro,
+    /// A `.proto` file.
+    Protobuf,
+    /// A JSON Schema.
+    Json,
+    /// A format that a plugin has added to the registry.
+    #[serde(other)]
+    Other,
 }
 
 /// Returns the schema's ID and the rest of a message, if the message starts with the header of a Schema Registry.

@@ -3,7 +3,7 @@
 
 mod schema;
 
-use std::{collections::HashMap, fmt, sync::Arc};
+use std::fmt;
 
 use apache_avro::{
     BigDecimal, Schema,
@@ -14,14 +14,11 @@ use apache_avro::{
     util::{max_allocation_bytes, max_decode_recursion_depth},
 };
 use ouroboros::self_referencing;
-use parking_lot::Mutex;
 
 use crate::json::{DecodeError, JsonWriter, MAX_NESTING_DEPTH, Written, civil_time, invalid};
 
 /// Maximum memory for the values of one message, in bytes.
 const MAX_AVRO_MEMORY_BYTES: usize = 32 * 1024 * 1024;
-/// Maximum number of schemas that a flow keeps. Further schemas replace them.
-const MAX_SCHEMAS: usize = 256;
 /// Maximum precision and scale of a decimal. Formatting a longer number would take quadratic time.
 const MAX_DECIMAL_DIGITS: u64 = 1_000;
 const MILLI: i128 = 1_000_000;
@@ -29,7 +26,7 @@ const MICRO: i128 = 1_000;
 
 /// A schema whose names are resolved once, instead of for each message.
 #[self_referencing]
-struct ParsedSchema {
+pub(crate) struct AvroSchema {
     /// The schemas that the schema refers to, in the order of their dependencies, and then the schema itself.
     all: Vec<Schema>,
     #[borrows(all)]
@@ -40,9 +37,12 @@ struct ParsedSchema {
     reader: GenericDatumReader<'this>,
 }
 
-impl ParsedSchema {
-    fn parse(schema: &str, references: &[String]) -> Result<ParsedSchema, DecodeError> {
-        ParsedSchema::try_new(
+impl AvroSchema {
+    pub(crate) fn parse(schema: &str, references: &[String]) -> Result<AvroSchema, DecodeError> {
+        // These limits apply to the entire process. The library also counts each union and reference as a level.
+        max_allocation_bytes(MAX_AVRO_MEMORY_BYTES);
+        max_decode_recursion_depth(MAX_NESTING_DEPTH);
+        AvroSchema::try_new(
             schema::parse_all(references.iter().map(String::as_str).chain([schema]))?,
             |all| ResolvedSchema::new_with_schemata(all.iter().collect()),
             |all, names| {
@@ -51,46 +51,10 @@ impl ParsedSchema {
         )
         .map_err(invalid)
     }
-}
 
-impl fmt::Debug for ParsedSchema {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.borrow_all().fmt(f)
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct AvroSchemas(Mutex<HashMap<u32, Arc<Result<ParsedSchema, DecodeError>>>>);
-
-impl AvroSchemas {
-    pub(crate) fn new() -> AvroSchemas {
-        // These limits apply to the entire process. The library also counts each union and reference as a level.
-        max_allocation_bytes(MAX_AVRO_MEMORY_BYTES);
-        max_decode_recursion_depth(MAX_NESTING_DEPTH);
-        AvroSchemas(Mutex::default())
-    }
-
-    pub(crate) fn contains(&self, id: u32) -> bool {
-        self.0.lock().contains_key(&id)
-    }
-
-    pub(crate) fn add(&self, id: u32, schema: &str, references: &[String]) {
-        let parsed = ParsedSchema::parse(schema, references);
-        let mut all = self.0.lock();
-        if all.len() == MAX_SCHEMAS {
-            all.clear();
-        }
-        all.insert(id, Arc::new(parsed));
-    }
-
-    /// `envelope` has the ID of the message's schema, and its data.
-    pub(crate) fn decode(&self, envelope: Option<(u32, &[u8])>, out: &mut JsonWriter) -> Written {
-        let (id, mut data) = envelope.ok_or_else(|| invalid("it does not start with the ID of a schema"))?;
-        let parsed = self.0.lock().get(&id).cloned();
-        let parsed = parsed.ok_or_else(|| invalid(format!("the registry has no schema {id}")))?;
-        let unusable = |why| invalid(format!("schema {id} is not a valid Avro schema: {why}"));
-        let parsed = parsed.as_ref().as_ref().map_err(unusable)?;
-        let value = parsed.borrow_reader().read_value(&mut data).map_err(|error| match error.details() {
+    /// Converts the data that follows a header with this schema's `id`.
+    pub(crate) fn decode(&self, id: u32, mut data: &[u8], out: &mut JsonWriter) -> Written {
+        let value = self.borrow_reader().read_value(&mut data).map_err(|error| match error.details() {
             Details::MemoryAllocation { .. } => invalid(format!(
                 "its values would need more than {} MiB of memory; check its schema ID, or send smaller messages",
                 MAX_AVRO_MEMORY_BYTES >> 20
@@ -101,8 +65,14 @@ impl AvroSchemas {
         if !data.is_empty() {
             return Err(invalid(format!("it has {} bytes more than schema {id} describes", data.len())));
         }
-        let all = parsed.borrow_all();
-        write(&value, &all[all.len() - 1], parsed.borrow_names().get_names(), out)
+        let all = self.borrow_all();
+        write(&value, &all[all.len() - 1], self.borrow_names().get_names(), out)
+    }
+}
+
+impl fmt::Debug for AvroSchema {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.borrow_all().fmt(f)
     }
 }
 

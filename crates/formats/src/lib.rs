@@ -6,12 +6,13 @@ mod avro;
 mod json;
 mod msgpack;
 mod protobuf;
+mod schemas;
 mod xml;
 
 use encoding_rs::Encoding;
 use serde::de::IgnoredAny;
 use tenure_codec::{
-    conversion::{Converter, split_envelope},
+    conversion::{Converter, SchemaFormat, split_envelope},
     record::max_message_bytes,
 };
 use tenure_document::flow::{
@@ -20,9 +21,9 @@ use tenure_document::flow::{
 };
 
 use crate::{
-    avro::AvroSchemas,
-    json::{DecodeError, JsonWriter},
+    json::{JsonWriter, Written, invalid},
     protobuf::ProtobufDecoder,
+    schemas::{ParsedSchema, Schemas},
 };
 
 /// Maximum number of characters of a library's error, which may quote the message.
@@ -32,18 +33,21 @@ const MAX_ERROR_CHARS: usize = 300;
 const MAX_JSON_FACTOR: usize = 8;
 /// Maximum size of such JSON, in bytes. It is the highest `max_line`, so the pipeline and the spool can hold the JSON.
 const MAX_JSON_BYTES: usize = 64 * 1024 * 1024;
+const NO_SCHEMA_ID: &str = "it does not start with the ID of a schema";
 
 /// Converts the messages of one connection to JSON.
 #[derive(Debug)]
 pub struct JsonConverter {
     decoder: FormatDecoder,
     has_envelope: bool,
+    /// Present if the source has a registry.
+    schemas: Option<Schemas>,
     max_message_bytes: usize,
 }
 
 #[derive(Debug)]
 enum FormatDecoder {
-    Avro(AvroSchemas),
+    Avro,
     Msgpack,
     Protobuf(ProtobufDecoder),
     Xml,
@@ -56,37 +60,68 @@ impl JsonConverter {
     /// Explains why the descriptors are unusable.
     pub fn new(spec: &Spec, format: &BinaryFormat, descriptors: &[u8]) -> Result<JsonConverter, String> {
         let decoder = match format {
-            BinaryFormat::Avro => FormatDecoder::Avro(AvroSchemas::new()),
+            BinaryFormat::Avro => FormatDecoder::Avro,
             BinaryFormat::Msgpack => FormatDecoder::Msgpack,
             BinaryFormat::Protobuf(wanted) => FormatDecoder::Protobuf(ProtobufDecoder::new(wanted, descriptors)?),
             BinaryFormat::Xml => FormatDecoder::Xml,
         };
-        let has_envelope = spec.source.get::<KafkaSource>().is_some_and(KafkaSource::has_envelope);
-        Ok(JsonConverter { decoder, has_envelope, max_message_bytes: max_message_bytes(&spec.codec) as usize })
+        let kafka = spec.source.get::<KafkaSource>();
+        Ok(JsonConverter {
+            decoder,
+            has_envelope: kafka.is_some_and(KafkaSource::has_envelope),
+            schemas: kafka.is_some_and(|kafka| kafka.registry.is_some()).then(Schemas::default),
+            max_message_bytes: max_message_bytes(&spec.codec) as usize,
+        })
     }
+
+    fn decode(&self, message: &[u8], charset: Option<&'static Encoding>, out: &mut JsonWriter) -> Written {
+        let envelope = split_envelope(message).filter(|_| self.has_envelope);
+        if let Some((schemas, (id, data))) = self.schemas.as_ref().zip(envelope) {
+            return match (&self.decoder, &*schemas.get(id)?) {
+                (FormatDecoder::Avro, ParsedSchema::Avro(schema)) => schema.decode(id, data, out),
+                (FormatDecoder::Protobuf(it), ParsedSchema::Protobuf(types)) => it.decode_by_name(id, types, data, out),
+                _ => Err(invalid(format!("schema {id} is for another format; check the codec's `decode`"))),
+            };
+        }
+        let data = envelope.map_or(message, |(_, data)| data);
+        match &self.decoder {
+            FormatDecoder::Avro => Err(invalid(NO_SCHEMA_ID)),
+            // Without the ID, the message's type cannot be checked against the registry.
+            FormatDecoder::Protobuf(_) if self.schemas.is_some() => Err(invalid(NO_SCHEMA_ID)),
+            FormatDecoder::Msgpack => msgpack::decode(data, out),
+            FormatDecoder::Protobuf(decoder) if envelope.is_some() => decoder.decode_by_place(data, out),
+            FormatDecoder::Protobuf(decoder) => decoder.decode(data, out),
+            FormatDecoder::Xml => xml::decode(data, charset, out),
+        }
+    }
+
+    /// Returns the JSON that `decode` writes for `input`, or a short and printable form of its error.
+    fn json_of(&self, input: &[u8], decode: impl FnOnce(&mut JsonWriter) -> Written) -> Result<String, String> {
+        let mut out = JsonWriter::new((input.len() * MAX_JSON_FACTOR).min(MAX_JSON_BYTES).max(self.max_message_bytes));
+        decode(&mut out).map(|()| out.finish()).map_err(|error| {
+            error.to_string().chars().take(MAX_ERROR_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+        })
+    }
+}
+
+fn as_json(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok()).map(str::trim)
 }
 
 impl Converter for JsonConverter {
     fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String> {
         // Many binary feeds send their confirmations and errors as JSON. No message of these formats starts with a brace.
-        let text = (message.first() == Some(&b'{')).then(|| std::str::from_utf8(message).ok()).flatten();
-        if let Some(json) = text.filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok()) {
-            return Ok(json.trim_end().to_owned());
+        if let Some(json) = (message.first() == Some(&b'{')).then(|| as_json(message)).flatten() {
+            return Ok(json.to_owned());
         }
-        let envelope = split_envelope(message).filter(|_| self.has_envelope);
-        let data = envelope.map_or(message, |(_, data)| data);
-        let mut out = JsonWriter::new((data.len() * MAX_JSON_FACTOR).min(MAX_JSON_BYTES).max(self.max_message_bytes));
-        let (name, result) = match &self.decoder {
-            FormatDecoder::Avro(schemas) => ("Avro", schemas.decode(envelope, &mut out)),
-            FormatDecoder::Msgpack => ("MessagePack", msgpack::decode(data, &mut out)),
-            FormatDecoder::Protobuf(decoder) => ("Protobuf", decoder.decode(data, envelope.is_some(), &mut out)),
-            FormatDecoder::Xml => ("XML", xml::decode(data, charset, &mut out)),
+        let name = match self.decoder {
+            FormatDecoder::Avro => "Avro",
+            FormatDecoder::Msgpack => "MessagePack",
+            FormatDecoder::Protobuf(_) => "Protobuf",
+            FormatDecoder::Xml => "XML",
         };
-        result.map(|()| out.finish()).map_err(|error: DecodeError| {
-            let why = error.to_string();
-            let shown = why.chars().take(MAX_ERROR_CHARS).map(|c| if c.is_control() { ' ' } else { c });
-            format!("cannot decode the message as {name}: {}", String::from_iter(shown))
-        })
+        let json = self.json_of(message, |out| self.decode(message, charset, out));
+        json.map_err(|why| format!("cannot decode the message as {name}: {why}"))
     }
 
     fn is_text(&self) -> bool {
@@ -98,13 +133,13 @@ impl Converter for JsonConverter {
     }
 
     fn missing_schema(&self, message: &[u8]) -> Option<u32> {
-        let FormatDecoder::Avro(schemas) = &self.decoder else { return None };
+        let schemas = self.schemas.as_ref()?;
         split_envelope(message).map(|(id, _)| id).filter(|id| !schemas.contains(*id))
     }
 
-    fn add_schema(&self, id: u32, schema: &str, references: &[String]) {
-        if let FormatDecoder::Avro(schemas) = &self.decoder {
-            schemas.add(id, schema, references);
+    fn add_schema(&self, id: u32, format: SchemaFormat, schema: &str, references: &[String]) {
+        if let Some(schemas) = &self.schemas {
+            schemas.add(id, format, schema, references);
         }
     }
 }

@@ -12,7 +12,7 @@ use hyper::{
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tenure_codec::conversion::Converter;
+use tenure_codec::conversion::{Converter, SchemaFormat};
 use tenure_document::flow::{Reason, Spec, reason::Code, spec::KafkaSource};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, Repeatable, RequestBody, Route, Timeouts, header_map},
@@ -48,6 +48,9 @@ pub(crate) struct SchemaLoader {
 #[derive(Deserialize)]
 struct RegisteredSchema {
     schema: String,
+    /// Registries leave this out for Avro.
+    #[serde(default, rename = "schemaType")]
+    format: Option<SchemaFormat>,
     #[serde(default)]
     references: Option<Vec<SchemaReference>>,
 }
@@ -108,8 +111,11 @@ impl SchemaLoader {
                 sleep(RETRY_DELAY).await;
             }
             if let Some(root) = self.get(&format!("schemas/ids/{id}")).await.map_err(failed)? {
-                let references = self.references(root.references.unwrap_or_default()).await.map_err(failed)?;
-                self.converter.add_schema(id, &root.schema, &references);
+                let format = root.format.unwrap_or(SchemaFormat::Avro);
+                // The other formats are not decoded with the registry's schema.
+                let direct = root.references.filter(|_| format == SchemaFormat::Avro).unwrap_or_default();
+                let references = self.references(direct).await.map_err(failed)?;
+                self.converter.add_schema(id, format, &root.schema, &references);
                 return Ok(());
             }
         }

@@ -236,6 +236,7 @@ codes! {
         NextPageUnread "next_page_unread" "The response links to a next page that the flow does not request."
         PagingStuck "paging_stuck" "The response announces another page, but the position has not changed."
         PartitionsUnreadable "partitions_unreadable" "Some of a Kafka topic's partitions cannot be read."
+        SeveralSchemas "several_schemas" "A Protobuf topic has several schema IDs, and the source has no `registry` to check their types."
         GapsNotRecorded "gaps_not_recorded" "The flow cannot write to `tenure_gaps`."
         AmbiguousDate "ambiguous_date" "PostgreSQL has stored a date that can be read day first or month first."
         UnloggedTable "unlogged_table" "The PostgreSQL table is unlogged, so a crash empties it."

@@ -1,12 +1,12 @@
 use serde_json::{Value, json};
-use tenure_codec::conversion::Converter;
+use tenure_codec::conversion::{Converter, SchemaFormat};
 
 /// Converts `data` with the last of `schemas`, which refers to the others.
 fn convert(schemas: &[Value], data: &[u8]) -> Result<String, String> {
     let converter = crate::converter(json!("avro"), json!({ "registry": { "url": "http://h" } }));
     let mut references = Vec::from_iter(schemas.iter().map(Value::to_string));
     let schema = references.pop().unwrap();
-    converter.add_schema(1, &schema, &references);
+    converter.add_schema(1, SchemaFormat::Avro, &schema, &references);
     converter.convert(&[b"\0\0\0\0\x01", data].concat(), None)
 }
 

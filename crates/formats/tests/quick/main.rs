@@ -2,6 +2,7 @@
 
 mod avro;
 mod protobuf;
+mod registry;
 mod xml;
 
 use serde_json::{Value, json};

@@ -16,7 +16,8 @@ pub struct SourceReport {
     pub filtered: u64,
     /// The total size of those messages, in bytes.
     pub filtered_bytes: u64,
-    /// The latest change to the source's problem. A source has only one kind of problem.
+    /// The latest change to one of the source's problems. Only a source whose reports are never merged may have several
+    /// kinds of problem.
     pub problem: Option<ProblemChange>,
 }
 

@@ -13,6 +13,7 @@ mod reader;
 mod records;
 mod requests;
 pub mod responses;
+mod schema_ids;
 mod topic;
 
 use std::sync::Arc;

@@ -29,6 +29,7 @@ use super::{
     batches::FetchedBatches,
     leader::{LeaderUpdate, LogEnd, PartitionLeader, TopicChange},
     records::KafkaRecord,
+    schema_ids::SchemaIds,
     topic::{DiscoveredTopic, TopicQuery, discover},
 };
 use crate::{
@@ -86,6 +87,7 @@ pub(super) struct KafkaReader {
     tombstones: Tombstones,
     /// The next message, and the request for its schema. The position has not passed the message yet.
     awaiting_schema: Option<AwaitingSchema>,
+    schema_ids: SchemaIds,
     loss: Option<BrokerLoss>,
     timer: Pin<Box<Sleep>>,
     is_check_due: bool,
@@ -132,6 +134,7 @@ impl KafkaReader {
                 && opening.spec.codec.binary_format().is_none(),
             tombstones: opening.settings::<KafkaSource>().tombstones,
             awaiting_schema: None,
+            schema_ids: SchemaIds::of(&opening.spec, opening.settings()),
             max_message_bytes: opening.max_message_bytes(),
             opening,
             state: ReaderState::Discovered,
@@ -358,6 +361,7 @@ impl MessageSource for KafkaReader {
             };
             while let Some(record) = ready!(poll_record(cx, batches, &mut self.awaiting_schema, &self.opening))? {
                 if self.position.advance(batches.partition, record.offset.saturating_add(1)) {
+                    record.value.iter().for_each(|value| self.schema_ids.note(value));
                     (self.current.partition, self.current.record) = (batches.partition, Some(record));
                     return Poll::Ready(Ok(self.current_message()));
                 }
@@ -383,7 +387,7 @@ impl MessageSource for KafkaReader {
     }
 
     fn take_problem(&mut self) -> Option<ProblemChange> {
-        self.problem.take()
+        self.problem.take().or_else(|| self.schema_ids.take_problem())
     }
 
     fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {

@@ -53,18 +53,22 @@ async fn the_header_of_a_schema_registry_is_removed_from_json_and_protobuf() {
     assert!(errors()[0].contains("the type at [0, 0] in its .proto file, but shop.Order is at [0]"));
 }
 
-/// A registry with the schema 1, which also has the schema 2 while `has_second` is set.
+/// A registry with the Avro schema 1 and the Protobuf schemas 11 and 12. It also has the schema 2 while `has_second` is set.
 fn registry(is_up: &Arc<AtomicBool>, has_second: &Arc<AtomicBool>) -> Upstream {
     let (is_up, has_second) = (Arc::clone(is_up), Arc::clone(has_second));
     Upstream::start(move |mut client| {
         let request = client.request();
         let references = json!([{ "name": "common.Money", "subject": "common/money", "version": 3 }]);
         let order = json!({ "schema": AVRO_SCHEMAS[0], "references": references });
+        let imports = json!([{ "name": "missing.proto", "subject": "missing", "version": 1 }]);
+        let of_protobuf = |schema: &str| json!({ "schema": schema, "schemaType": "PROTOBUF", "references": imports });
         let (status, body) = match request.split([' ', '?']).nth(1).unwrap_or_default() {
             _ if !is_up.load(Ordering::SeqCst) => ("404 Not Found", json!("a proxy has no route")),
             _ if header(&request, "authorization") != Some("Basic a2V5OnNlY3JldA==") => ("401 No", json!({})),
             "/schemas/ids/1" => ("200 OK", order),
             "/schemas/ids/2" if has_second.load(Ordering::SeqCst) => ("200 OK", order),
+            "/schemas/ids/11" => ("200 OK", of_protobuf("package shop; message Order {}")),
+            "/schemas/ids/12" => ("200 OK", of_protobuf("package shop; message Refund {}")),
             "/subjects/common%2Fmoney/versions/3" => ("200 OK", json!({ "schema": AVRO_SCHEMAS[1] })),
             _ => ("404 Not Found", json!({ "error_code": 40403, "message": "Schema not found" })),
         };
@@ -107,6 +111,29 @@ async fn avro_waits_for_its_registry_and_keeps_the_messages_that_it_cannot_decod
     has_second.store(true, Ordering::SeqCst);
     succeeds(&node, "flow rejected f --replay --yes");
     assert_eq!(node.rows("raw", 3).await, [AVRO_JSON; 3]);
+}
+
+fn with_login(registry: &Upstream) -> Value {
+    json!({ "registry": { "url": registry.url("http"), "user": "key", "password": { "value": "secret" } } })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_protobuf_type_is_rejected_with_a_registry_and_reported_without_one() {
+    let (feed, registry) = (Topic::kafka(), registry(&Arc::new(true.into()), &Arc::default()));
+    let messages = [11, 12, 11].map(|id| enveloped(id, &[&[0], PROTOBUF].concat()));
+    feed.publish(&messages);
+    let with = |source: Value| document(&feed, &source, json!({ "decode": protobuf("shop.Order") }));
+    let node = Node::running(&with(json!({ "envelope": "confluent" }))).await;
+    assert_eq!(node.reports("the schema IDs 11 and 12").await["code"], "notice");
+    node.rows("raw", 3).await;
+
+    node.apply(&with(with_login(&registry))).await;
+    succeeds(&node, "flow restart f");
+    node.until("the warning ends", async || !node.view().await.to_string().contains("several_schemas")).await;
+    feed.publish(&messages);
+    assert_eq!(node.rows("raw", 5).await, [PROTOBUF_JSON; 5]);
+    assert_eq!(node.select("hex(raw)", "tenure_rejected"), [hex::encode_upper(&messages[1])]);
+    assert!(node.select("error", "tenure_rejected")[0].contains("schema 12 gives it the type shop.Refund"));
 }
 
 for_brokers!(an_empty_protobuf_message_is_a_record_with_default_values: mqtt, nats);

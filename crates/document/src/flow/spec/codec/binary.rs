@@ -92,7 +92,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::features::Features;
+    use crate::{
+        features::Features,
+        release::{Release, needed},
+    };
 
     fn document(source: &Value, ndjson: Value) -> Document {
         let flow = json!({ "id": "a", "source": source, "codec": { "ndjson": ndjson }, "sink": { "stdout": {} } });
@@ -118,5 +121,16 @@ mod tests {
             let found: String = flow.check().err().into_iter().flatten().map(|it| it.to_string()).collect();
             assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{found}");
         }
+    }
+
+    #[test]
+    fn a_registry_with_protobuf_is_refused_beside_the_previous_release() {
+        let kafka = json!({ "kafka": { "brokers": "h:1", "topic": "t", "registry": { "url": "http://h" } } });
+        let protobuf = json!({ "protobuf": { "descriptors": "feed.desc", "message": "a.B" } });
+        for (decode, release) in [(json!("avro"), Release::default()), (protobuf, Release(0, 5, 0))] {
+            let flow = document(&kafka, json!({ "decode": decode })).check().unwrap();
+            assert_eq!(needed(&flow, Release::default()), release);
+        }
+        assert!(document(&kafka, json!({ "decode": "xml" })).check().is_err());
     }
 }

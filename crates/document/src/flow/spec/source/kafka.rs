@@ -10,13 +10,16 @@ use super::{
     TextList,
     broker::{MAX_SERVERS, log_notes, with_port},
 };
-use crate::flow::{
-    broker_position::kafka::{check_seek, seek_position},
-    guarantees::Replay,
-    spec::{
-        Column, Conflicts, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files,
-        is_default,
+use crate::{
+    flow::{
+        broker_position::kafka::{check_seek, seek_position},
+        guarantees::Replay,
+        spec::{
+            Column, Conflicts, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret,
+            check::check_tls_files, is_default,
+        },
     },
+    version::Release,
 };
 
 const DEFAULT_PORT: u16 = 9092;
@@ -44,7 +47,8 @@ pub struct KafkaSource {
     /// `registry` is set, and otherwise none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub envelope: Option<MessageEnvelope>,
-    /// The Schema Registry from which the codec's `decode: avro` gets its schemas. Default: none.
+    /// The Schema Registry from which the codec's `decode` gets the schemas of Avro messages, or the types of Protobuf
+    /// messages. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<Box<SchemaRegistry>>,
     /// What to do with a message without a value, which marks its key as deleted. Default: `filter`.
@@ -117,7 +121,7 @@ impl fmt::Display for PartitionShare {
 impl KafkaSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "kafka",
-        added: &[],
+        added: &[("source.kafka.registry with codec.ndjson.decode.protobuf", Release(0, 5, 0))],
         secret_fields: &[
             "registry.password",
             "sasl.oauth2.client_id",

@@ -45,8 +45,8 @@ impl SchemaRegistry {
 
     pub(super) fn check(&self, document: &Document, problems: &mut ProblemList) {
         const PATH: &str = "source.kafka.registry";
-        if document.codec.binary_format() != Some(&BinaryFormat::Avro) {
-            problems.add(PATH, "is used only with `decode: avro` in the codec; for other formats, set `envelope`");
+        if !matches!(document.codec.binary_format(), Some(BinaryFormat::Avro | BinaryFormat::Protobuf(_))) {
+            problems.add(PATH, "is used only if the codec decodes Avro or Protobuf; for other formats, set `envelope`");
         }
         let url_path = format!("{PATH}.url");
         if self.url.contains(['@', '?', '#']) || placeholders(&self.url).next().is_some() {
