@@ -125,7 +125,11 @@ impl FrameDecoder {
 
     /// Adds a row for the message that has just arrived, and that has no value.
     pub fn tombstone(&mut self, batch: &mut Batch) -> Decoded {
-        self.records.tombstone(batch)
+        let decoded = self.records.tombstone(batch);
+        if let Some(rejected) = batch.rejected.last_mut().filter(|_| decoded.rejected > 0) {
+            rejected.context_mut().is_tombstone = true;
+        }
+        decoded
     }
 
     /// Checks only whether a frame is a header, for a caller that does not need the records. If so, returns the text

@@ -200,6 +200,10 @@ impl Replayer {
         if let Some(arrival) = self.reader.arrival_mut() {
             arrival.restore(&context.arrival).map_err(ReplayError::Incomplete)?;
         }
+        if context.is_tombstone {
+            self.reader.read_tombstone(&mut batch.rows, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
+            return Ok(0);
+        }
         if let Some(header) = context.header.as_deref() {
             if self.reader.awaits_header() {
                 self.reader.read_header(Some(header)).map_err(ReplayError::Invalid)?;

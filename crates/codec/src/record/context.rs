@@ -97,6 +97,9 @@ pub struct RejectedContext {
     /// Whether the record is a binary message that could not be converted.
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) is_unconverted: bool,
+    /// Whether the record stands for a message without a value.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(crate) is_tombstone: bool,
     /// Whether the codec was waiting for a header row.
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) is_in_place_of_header: bool,
