@@ -1,4 +1,4 @@
-//! The binary formats: any message becomes valid JSON, or is rejected with a short and printable error.
+//! The binary formats: any message or key becomes valid JSON, or is rejected with a short and printable error.
 
 use std::sync::LazyLock;
 
@@ -38,9 +38,11 @@ fn protobuf_type(message: &str) -> Value {
 }
 
 fn check(converter: &dyn Converter, message: &[u8]) {
-    match converter.convert(message, None) {
-        Ok(json) => assert!(serde_json::from_str::<IgnoredAny>(&json).is_ok(), "{json}"),
-        Err(error) => assert!(error.len() < 2048 && !error.contains(char::is_control), "{error:?}"),
+    for converted in [converter.convert(message, None), converter.convert_key(message)] {
+        match converted {
+            Ok(json) => assert!(serde_json::from_str::<IgnoredAny>(&json).is_ok(), "{json}"),
+            Err(error) => assert!(error.len() < 2048 && !error.contains(char::is_control), "{error:?}"),
+        }
     }
 }
 

@@ -19,6 +19,14 @@ pub trait Converter: Debug + Send + Sync {
     /// Returns the error of the rejected record.
     fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String>;
 
+    /// Converts the key of a message to JSON. Like a message, a key may have a [missing schema](Self::missing_schema).
+    ///
+    /// # Errors
+    /// Returns the reason why the key cannot be decoded.
+    fn convert_key(&self, _key: &[u8]) -> Result<String, String> {
+        Err("the codec has no `decode`".to_owned())
+    }
+
     /// True if the format is text, so that white space between messages means nothing.
     fn is_text(&self) -> bool {
         false

@@ -95,6 +95,22 @@ impl JsonConverter {
         }
     }
 
+    /// Unlike a message, a key may have any of the registry's formats.
+    fn decode_key(&self, key: &[u8], out: &mut JsonWriter) -> Written {
+        let Some((schemas, (id, data))) = self.schemas.as_ref().zip(split_envelope(key)) else {
+            let why = "it is not JSON, and does not start with the ID of a schema; remove `at` from its column";
+            return out.raw(as_json(key).ok_or_else(|| invalid(why))?);
+        };
+        match (&*schemas.get(id)?, &self.decoder) {
+            (ParsedSchema::Avro(schema), _) => schema.decode(id, data, out),
+            (ParsedSchema::Json, _) => out.raw(as_json(data).ok_or_else(|| invalid("it is not JSON"))?),
+            (ParsedSchema::Protobuf(types), FormatDecoder::Protobuf(decoder)) => {
+                decoder.decode_key(id, types, data, out)
+            }
+            (ParsedSchema::Protobuf(_), _) => Err(invalid("it is Protobuf, but the codec has no `descriptors`")),
+        }
+    }
+
     /// Returns the JSON that `decode` writes for `input`, or a short and printable form of its error.
     fn json_of(&self, input: &[u8], decode: impl FnOnce(&mut JsonWriter) -> Written) -> Result<String, String> {
         let mut out = JsonWriter::new((input.len() * MAX_JSON_FACTOR).min(MAX_JSON_BYTES).max(self.max_message_bytes));
@@ -122,6 +138,10 @@ impl Converter for JsonConverter {
         };
         let json = self.json_of(message, |out| self.decode(message, charset, out));
         json.map_err(|why| format!("cannot decode the message as {name}: {why}"))
+    }
+
+    fn convert_key(&self, key: &[u8]) -> Result<String, String> {
+        self.json_of(key, |out| self.decode_key(key, out))
     }
 
     fn is_text(&self) -> bool {

@@ -71,6 +71,13 @@ impl ProtobufDecoder {
         }
         Err(invalid(format!("schema {id} gives it the type {found}, but the codec's `message` is {own}")))
     }
+
+    /// Converts the data that follows the ID of a key's schema. The key can have any type that the descriptors have.
+    pub(crate) fn decode_key(&self, id: u32, types: &TypeNames, mut data: &[u8], out: &mut JsonWriter) -> Written {
+        let name = take_type(id, types, &mut data)?;
+        let missing = || invalid(format!("schema {id} gives it the type {name}; add that type to the `descriptors`"));
+        decode_as(&self.descriptor.parent_pool().get_message_by_name(&name).ok_or_else(missing)?, data, out)
+    }
 }
 
 fn decode_as(descriptor: &MessageDescriptor, data: &[u8], out: &mut JsonWriter) -> Written {

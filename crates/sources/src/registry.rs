@@ -90,12 +90,18 @@ impl SchemaLoader {
         })))
     }
 
-    /// Returns the ID of the schema that must be loaded before `message` is converted, if there is one.
+    /// Returns the ID of the schema that must be loaded before a message or a key is converted, if there is one.
     pub(crate) fn needed_by(&self, message: &[u8]) -> Option<u32> {
         let id = self.converter.missing_schema(message)?;
         let mut unknown = self.unknown.lock();
         unknown.retain(|_, requested| requested.elapsed() < UNKNOWN_SCHEMA_TTL);
         (!unknown.contains_key(&id)).then_some(id)
+    }
+
+    /// Converts a key whose schema is no longer [needed](Self::needed_by).
+    #[cfg(feature = "kafka")]
+    pub(crate) fn convert_key(&self, key: &[u8]) -> Result<String, String> {
+        self.converter.convert_key(key)
     }
 
     /// Adds a schema to the converter, unless the registry does not have it.

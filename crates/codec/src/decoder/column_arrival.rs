@@ -3,16 +3,20 @@
 //! A rejected record keeps these values in its context, so that it can be replayed with them. They are also appended to
 //! its error as a note, for tables that have no column for the context.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use tenure_document::flow::spec::{Column, MetaName, Sink};
+use tenure_document::flow::spec::{Column, MetaColumn, MetaName, Sink};
 
-use super::{BrokerFacts, MessageMetadata, column_time::IsoTime};
+use super::{
+    BrokerFacts, MessageMetadata,
+    column_key::{BINARY_KEY, KeyField, set_from_json},
+    column_time::IsoTime,
+};
 use crate::record::{
     Cell, Rejected, Rows,
     context::{ArrivalValues, ascii_json},
-    originals::ArrivalKeys,
+    originals::{ArrivalKey, ArrivalKeys},
 };
 
 /// The start of the note. A JSON object follows, which contains only ASCII and no semicolon.
@@ -22,6 +26,8 @@ const MAX_NOTE_BYTES: usize = 2048;
 /// The reason why a record is not replayed if its context lacks a value.
 pub(super) const NOT_STORED: &str = "the document has a `meta` or `header` column whose value was not stored with \
     this record; to replay the record, remove that column from the document";
+/// The reason why a record is not replayed if its context has only the bytes of a key.
+const KEY_NOT_DECODED: &str = "its key still cannot be decoded with the source's `registry`";
 /// Part of the error for a record whose key or header cannot be stored as text.
 const NEEDS_BASE64: &str = "is not UTF-8 text; set `base64: true` in its column";
 
@@ -46,6 +52,8 @@ struct ArrivalColumn {
     /// The value for the current message. The buffer is reused, because a broker's messages are often small.
     value: String,
     form: ValueForm,
+    /// Why the current message's key cannot be decoded, if the column needs a part of it.
+    key_error: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +61,7 @@ enum ValueForm {
     Null,
     Plain,
     /// The column asks for Base64, or the value is not text. In the latter case the record is rejected, and its context
-    /// allows a replay once the column has `base64: true`.
+    /// allows a replay once the column has `base64: true`. The same applies to a key that cannot be decoded.
     Base64,
 }
 
@@ -64,6 +72,8 @@ enum Origin {
     TopicLevel(u8),
     /// The name of a header, in lower case.
     Header(Box<str>),
+    /// A part of the decoded key. Its value is JSON.
+    KeyField(Arc<KeyField>),
 }
 
 impl Origin {
@@ -84,6 +94,8 @@ impl Origin {
             Origin::Meta(name) => format!("{form}{}", name.key()),
             Origin::TopicLevel(level) => format!("topic level {level}"),
             Origin::Header(name) => format!("{form}header {name}"),
+            Origin::KeyField(_) if is_base64 => BINARY_KEY.to_owned(),
+            Origin::KeyField(field) => field.name.clone(),
         }
     }
 }
@@ -94,6 +106,7 @@ impl ArrivalColumn {
         let value = &mut self.value;
         value.clear();
         value.shrink_to(MAX_NOTE_BYTES);
+        self.key_error = None;
         match &self.origin {
             Origin::Meta(MetaName::ReceivedAt) => *value += IsoTime::from_unix_micros(arrival.unix_micros)?.as_str(),
             Origin::Meta(MetaName::Time) => *value += IsoTime::from_unix_micros(facts.unix_micros?)?.as_str(),
@@ -105,6 +118,15 @@ impl ArrivalColumn {
             Origin::Meta(MetaName::Partition) => write!(value, "{}", facts.partition?).ok()?,
             Origin::Meta(MetaName::Offset) => write!(value, "{}", facts.offset?).ok()?,
             Origin::Meta(MetaName::Key) => return Some(encode(facts.key?, self.wants_base64, value)),
+            Origin::KeyField(field) => {
+                match facts.decoded_key?.as_deref().map_err(String::clone).and_then(|key| field.select(key)) {
+                    Ok(json) => *value += json?,
+                    Err(error) => {
+                        self.key_error = Some(error);
+                        return Some(encode(facts.key?, true, value));
+                    }
+                }
+            }
             Origin::Meta(MetaName::Headers) => return all_headers(arrival.metadata?, self.wants_base64, value),
             Origin::Header(wanted) => {
                 let mut joined = None;
@@ -165,17 +187,30 @@ impl ArrivalColumns {
     pub(super) fn of(sink: &Sink) -> Option<Box<ArrivalColumns>> {
         let columns = sink.columns().map(|it| it.column).enumerate().filter_map(|(index, column)| {
             let (origin, wants_base64) = match column {
+                Column::Meta(MetaColumn { at: Some(at), .. }) => (Origin::KeyField(Arc::new(KeyField::new(at))), false),
                 Column::Meta(it) => (it.level.map_or(Origin::Meta(it.meta), Origin::TopicLevel), it.base64),
                 Column::Header(it) => (Origin::Header(it.header.to_ascii_lowercase().into()), it.base64),
                 _ => return None,
             };
-            Some(ArrivalColumn { index, origin, wants_base64, value: String::new(), form: ValueForm::Null })
+            Some(ArrivalColumn {
+                index,
+                origin,
+                wants_base64,
+                value: String::new(),
+                form: ValueForm::Null,
+                key_error: None,
+            })
         });
         let columns: Box<[_]> = columns.collect();
         if columns.is_empty() {
             return None;
         }
-        let keys = columns.iter().map(|column| (column.index, column.origin.key(column.wants_base64))).collect();
+        let key = |it: &ArrivalColumn| ArrivalKey {
+            column: it.index,
+            name: it.origin.key(it.wants_base64),
+            is_json: matches!(it.origin, Origin::KeyField(_)),
+        };
+        let keys = columns.iter().map(key).collect();
         Some(Box::new(ArrivalColumns(columns, keys)))
     }
 
@@ -197,14 +232,22 @@ impl ArrivalColumns {
         }
     }
 
-    /// Sets the cells of the last row. Fails if the record must be rejected because a value is not text.
+    /// Sets the cells of the last row. Fails if the record must be rejected because a value cannot be read.
     pub(super) fn fill(&self, rows: &mut Rows, max_weight: usize) -> Result<(), String> {
+        let undecodable = |why: &str| format!("the value of the message's key cannot be decoded: {why}");
         for column in &self.0 {
+            if let Some(why) = &column.key_error {
+                return Err(undecodable(why));
+            }
             if column.form == ValueForm::Base64 && !column.wants_base64 {
                 return Err(format!("the value of the message's {} {NEEDS_BASE64}", column.origin.key(false)));
             }
             if let Some(value) = column.value().filter(|_| rows.weight() <= max_weight) {
                 let cell = match column.origin {
+                    Origin::KeyField(_) => {
+                        set_from_json(rows, column.index, value).ok_or_else(|| undecodable("it is not valid JSON"))?;
+                        continue;
+                    }
                     Origin::Meta(MetaName::Headers) => Cell::Json(value),
                     Origin::Meta(name) if name.is_number() => Cell::Number(value),
                     _ => Cell::Text(value),
@@ -249,6 +292,7 @@ impl ArrivalColumns {
             (column.value, column.form) = match (stored(false), stored(true)) {
                 (Some(None), _) | (_, Some(None)) => (String::new(), ValueForm::Null),
                 (Some(Some(text)), _) if !column.wants_base64 => (text.clone(), ValueForm::Plain),
+                (_, Some(Some(_))) if matches!(column.origin, Origin::KeyField(_)) => return Err(KEY_NOT_DECODED),
                 (_, Some(Some(encoded))) => {
                     let decoded = STANDARD.decode(encoded).ok().filter(|_| !column.wants_base64);
                     match decoded.as_deref().and_then(as_text) {

@@ -21,6 +21,8 @@ pub struct BrokerFacts<'a> {
     pub topic: Option<(&'a str, char)>,
     /// The message's key.
     pub key: Option<&'a [u8]>,
+    /// The key as JSON, or the reason why it cannot be decoded. Present only if the flow's columns need it.
+    pub decoded_key: Option<&'a Result<String, String>>,
     /// The number of the partition.
     pub partition: Option<i32>,
     /// The offset or the stream sequence.

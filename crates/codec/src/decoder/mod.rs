@@ -16,6 +16,7 @@ mod charset;
 mod column_arrival;
 mod column_epoch;
 mod column_format;
+mod column_key;
 mod column_time;
 mod condition;
 mod date_columns;

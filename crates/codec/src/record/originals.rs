@@ -9,8 +9,17 @@ use super::{
     context::{EnclosingMessage, Nesting, RejectedContext, RejectionStage},
 };
 
-/// The index of each `meta` and `header` column, with its key in the context of a rejected record.
-pub(crate) type ArrivalKeys = Arc<[(usize, String)]>;
+/// The `meta` and `header` columns of a flow.
+pub(crate) type ArrivalKeys = Arc<[ArrivalKey]>;
+
+/// How the context of a rejected record keeps the value of a `meta` or `header` column.
+#[derive(Debug)]
+pub(crate) struct ArrivalKey {
+    pub(crate) column: usize,
+    pub(crate) name: String,
+    /// Whether the value is kept as JSON, because it can have any type.
+    pub(crate) is_json: bool,
+}
 
 /// Removes secrets from a row that the table has rejected.
 pub type RejectionGuard = Arc<dyn Fn(&mut Rejected) + Send + Sync>;
@@ -136,9 +145,11 @@ impl Rows {
         let section = originals.sections[..originals.sections.partition_point(|it| it.first_row <= row)].last();
         let header = section.and_then(|section| section.header.as_deref());
         let message = section.and_then(|section| section.message.clone()).map(|parts| parts.map(|at| &text[at]));
-        let value = |column: usize| match self.row(row).cell(column) {
+        let value = |key: &ArrivalKey| match self.row(row).cell(key.column) {
+            Cell::Text(text) if key.is_json => serde_json::to_string(text).ok(),
             Cell::Number(value) | Cell::Text(value) | Cell::Json(value) => Some(value.to_owned()),
-            Cell::Null | Cell::Bool(_) => None,
+            Cell::Bool(value) => Some(value.to_string()),
+            Cell::Null => None,
         };
         let keys = originals.arrival.as_deref().unwrap_or_default();
         Some(RejectedContext {
@@ -147,7 +158,7 @@ impl Rows {
             index: (span.index != ABSENT).then_some(span.index),
             message: message.map(|[before, after]| EnclosingMessage { before: before.into(), after: after.into() }),
             nesting: section.and_then(|section| section.nesting.as_deref()).cloned().unwrap_or_default(),
-            arrival: keys.iter().map(|(column, key)| (key.clone(), value(*column))).collect(),
+            arrival: keys.iter().map(|key| (key.name.clone(), value(key))).collect(),
             ..RejectedContext::default()
         })
     }

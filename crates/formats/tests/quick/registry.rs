@@ -66,3 +66,27 @@ fn a_protobuf_message_is_converted_only_if_the_registry_gives_it_the_type_of_the
     assert!(without_header.contains("does not start with the ID of a schema"), "{without_header}");
     assert_eq!([1, 9].map(|id| converter.missing_schema(&enveloped(id, b""))), [None, Some(9)]);
 }
+
+#[test]
+fn a_key_is_decoded_in_the_format_of_its_own_schema() {
+    let (of_protobuf, of_avro) = (with_schemas(decode("shop.Order")), with_schemas(json!("avro")));
+    let line = enveloped(1, b"\x04\x02\x02\x10\x07");
+    for (key, expected) in [
+        (line.clone(), r#"{"item":"","count":7}"#),
+        (enveloped(3, b"\x02a"), r#""a""#),
+        (enveloped(4, br#"{"id":1.50}"#), r#"{"id":1.50}"#),
+        (b" [1]\n".to_vec(), "[1]"),
+    ] {
+        assert_eq!(of_protobuf.convert_key(&key).as_deref(), Ok(expected));
+    }
+    for (converter, key, cause) in [
+        (&of_protobuf, enveloped(1, &[0]), "the type shop.Refund; add that type"),
+        (&of_avro, line, "has no `descriptors`"),
+        (&of_avro, enveloped(4, b"{"), "it is not JSON"),
+        (&of_avro, enveloped(9, b""), "has no schema 9"),
+        (&of_avro, b"plain".to_vec(), "remove `at`"),
+    ] {
+        let error = converter.convert_key(&key).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}

@@ -35,6 +35,7 @@ use super::{
 use crate::{
     broker::{BrokerOpening, failed},
     broker_rules::kafka::{TopicRules, TopicState},
+    registry::SchemaLoader,
 };
 
 /// How often the topic is checked for new partitions, and for its lag while the sink is blocked.
@@ -85,6 +86,8 @@ pub(super) struct KafkaReader {
     /// Whether the reader removes the header of a Schema Registry. With `decode`, the converter does that.
     strips_envelope: bool,
     tombstones: Tombstones,
+    /// Whether a column stores a part of the decoded key.
+    decodes_keys: bool,
     /// The next message, and the request for its schema. The position has not passed the message yet.
     awaiting_schema: Option<AwaitingSchema>,
     schema_ids: SchemaIds,
@@ -100,6 +103,7 @@ struct KafkaMessage {
     topic: String,
     partition: i32,
     record: Option<KafkaRecord>,
+    decoded_key: Option<Result<String, String>>,
 }
 
 impl MessageMetadata for KafkaMessage {
@@ -111,6 +115,7 @@ impl MessageMetadata for KafkaMessage {
         self.record.as_ref().map_or_else(BrokerFacts::default, |record| BrokerFacts {
             topic: Some((&self.topic, '.')),
             key: record.key.as_deref(),
+            decoded_key: self.decoded_key.as_ref(),
             partition: Some(self.partition),
             offset: record.offset.try_into().ok(),
             unix_micros: record.unix_millis.checked_mul(1_000).filter(|_| record.unix_millis != -1),
@@ -124,15 +129,18 @@ impl KafkaReader {
         DiscoveredTopic { state: topic, leaders, brokers }: DiscoveredTopic,
         position: TopicPosition,
     ) -> KafkaReader {
+        let decodes_keys = opening.spec.sink.key_pointers().next().is_some();
         KafkaReader {
             current: KafkaMessage {
                 topic: opening.settings::<KafkaSource>().topic.clone(),
                 partition: 0,
                 record: None,
+                decoded_key: None,
             },
             strips_envelope: opening.settings::<KafkaSource>().has_envelope()
                 && opening.spec.codec.binary_format().is_none(),
             tombstones: opening.settings::<KafkaSource>().tombstones,
+            decodes_keys,
             awaiting_schema: None,
             schema_ids: SchemaIds::of(&opening.spec, opening.settings()),
             max_message_bytes: opening.max_message_bytes(),
@@ -322,23 +330,29 @@ async fn round(
     })
 }
 
-/// Returns the next message of the current batch, once the flow's converter has the message's schema.
+/// Returns the next message of the current batch, once the flow's converter has the schemas of its value and key.
 fn poll_record(
     cx: &mut Context<'_>,
     batches: &mut FetchedBatches,
     awaiting: &mut Option<AwaitingSchema>,
-    opening: &BrokerOpening,
+    schemas: Option<&Arc<SchemaLoader>>,
+    decodes_keys: bool,
 ) -> Poll<Result<Option<KafkaRecord>, Reason>> {
-    if awaiting.is_none() {
-        let Some(record) = batches.next_record().map_err(unreadable)? else { return Poll::Ready(Ok(None)) };
-        let needed = opening.schemas.as_ref().and_then(|it| Some((it, it.needed_by(record.value.as_ref()?)?)));
+    loop {
+        if let Some((_, loading)) = awaiting {
+            ready!(loading.as_mut().poll(cx))?;
+        }
+        let next = match awaiting.take() {
+            Some((record, _)) => Some(record),
+            None => batches.next_record().map_err(unreadable)?,
+        };
+        let Some(record) = next else { return Poll::Ready(Ok(None)) };
+        let parts = [record.value.as_deref(), record.key.as_deref().filter(|_| decodes_keys)];
+        let needed =
+            schemas.and_then(|it| Some((it, parts.into_iter().flatten().find_map(|part| it.needed_by(part))?)));
         let Some((loader, id)) = needed else { return Poll::Ready(Ok(Some(record))) };
         *awaiting = Some((record, Box::pin(Arc::clone(loader).load(id))));
     }
-    if let Some((_, loading)) = awaiting {
-        ready!(loading.as_mut().poll(cx))?;
-    }
-    Poll::Ready(Ok(awaiting.take().map(|(record, _)| record)))
 }
 
 fn unreadable(problem: String) -> Reason {
@@ -359,9 +373,13 @@ impl MessageSource for KafkaReader {
                     None => continue,
                 }
             };
-            while let Some(record) = ready!(poll_record(cx, batches, &mut self.awaiting_schema, &self.opening))? {
+            let (schemas, decodes_keys) = (self.opening.schemas.as_ref(), self.decodes_keys);
+            while let Some(record) = ready!(poll_record(cx, batches, &mut self.awaiting_schema, schemas, decodes_keys))?
+            {
                 if self.position.advance(batches.partition, record.offset.saturating_add(1)) {
                     record.value.iter().for_each(|value| self.schema_ids.note(value));
+                    let key = record.key.as_deref().filter(|_| decodes_keys);
+                    self.current.decoded_key = schemas.zip(key).map(|(schemas, key)| schemas.convert_key(key));
                     (self.current.partition, self.current.record) = (batches.partition, Some(record));
                     return Poll::Ready(Ok(self.current_message()));
                 }

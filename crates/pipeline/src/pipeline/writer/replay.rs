@@ -144,11 +144,17 @@ fn read(archive: &dyn Archive, parts: &Parts) -> ReplayStep {
             (stored, exact)
         };
         let mut records = Vec::from_iter(stored.into_iter().map(with_exact));
-        let binary = Vec::from_iter(records.iter_mut().map(|(_, exact)| exact).filter(|it| it.awaits_conversion()));
+        let messages = records.iter().filter(|(_, it)| it.awaits_conversion()).map(|(_, it)| it.raw.clone());
+        let binary = Vec::from_iter(messages.chain(records.iter().filter_map(|(_, it)| it.key_to_decode(&spec.sink))));
         if !binary.is_empty()
-            && let Some(converter) = opener.converter(&spec, binary.iter().map(|it| it.raw.clone()).collect()).await?
+            && let Some(converter) = opener.converter(&spec, binary).await?
         {
-            binary.into_iter().for_each(|record| record.convert_with(&*converter));
+            for (_, record) in &mut records {
+                record.decode_key_with(&*converter, &spec.sink);
+                if record.awaits_conversion() {
+                    record.convert_with(&*converter);
+                }
+            }
         }
         Ok(Page { records, secrets })
     }))

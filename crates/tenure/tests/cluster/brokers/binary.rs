@@ -6,9 +6,12 @@ use std::sync::{
 };
 
 use serde_json::{Value, json};
-use tenure_testbed::upstream::{Upstream, header};
+use tenure_testbed::{
+    kafka::Record,
+    upstream::{Upstream, header},
+};
 
-use super::{Topic, reading, succeeds};
+use super::{Topic, reading, shared_kafka, succeeds};
 use crate::support::{
     node::{Node, flow},
     samples::{AVRO, AVRO_JSON, AVRO_SCHEMAS, PROTOBUF, PROTOBUF_JSON, protobuf, varint},
@@ -53,13 +56,19 @@ async fn the_header_of_a_schema_registry_is_removed_from_json_and_protobuf() {
     assert!(errors()[0].contains("the type at [0, 0] in its .proto file, but shop.Order is at [0]"));
 }
 
-/// A registry with the Avro schema 1 and the Protobuf schemas 11 and 12. It also has the schema 2 while `has_second` is set.
+/// A registry with the Avro schema 1, the Protobuf schemas 11 and 12, and the schemas 21 and 22 of a key. It also has the
+/// schemas 2 and 23 while `has_second` is set.
 fn registry(is_up: &Arc<AtomicBool>, has_second: &Arc<AtomicBool>) -> Upstream {
     let (is_up, has_second) = (Arc::clone(is_up), Arc::clone(has_second));
     Upstream::start(move |mut client| {
         let request = client.request();
         let references = json!([{ "name": "common.Money", "subject": "common/money", "version": 3 }]);
         let order = json!({ "schema": AVRO_SCHEMAS[0], "references": references });
+        let key_with = |more: Value| {
+            let mut fields = vec![json!({ "name": "id", "type": "long" }), json!({ "name": "shop", "type": "string" })];
+            fields.extend(more.as_array().into_iter().flatten().cloned());
+            json!({ "schema": json!({ "type": "record", "name": "Key", "fields": fields }).to_string() })
+        };
         let imports = json!([{ "name": "missing.proto", "subject": "missing", "version": 1 }]);
         let of_protobuf = |schema: &str| json!({ "schema": schema, "schemaType": "PROTOBUF", "references": imports });
         let (status, body) = match request.split([' ', '?']).nth(1).unwrap_or_default() {
@@ -67,6 +76,9 @@ fn registry(is_up: &Arc<AtomicBool>, has_second: &Arc<AtomicBool>) -> Upstream {
             _ if header(&request, "authorization") != Some("Basic a2V5OnNlY3JldA==") => ("401 No", json!({})),
             "/schemas/ids/1" => ("200 OK", order),
             "/schemas/ids/2" if has_second.load(Ordering::SeqCst) => ("200 OK", order),
+            "/schemas/ids/21" => ("200 OK", key_with(json!([]))),
+            "/schemas/ids/22" => ("200 OK", key_with(json!([{ "name": "added", "type": "null" }]))),
+            "/schemas/ids/23" if has_second.load(Ordering::SeqCst) => ("200 OK", key_with(json!([]))),
             "/schemas/ids/11" => ("200 OK", of_protobuf("package shop; message Order {}")),
             "/schemas/ids/12" => ("200 OK", of_protobuf("package shop; message Refund {}")),
             "/subjects/common%2Fmoney/versions/3" => ("200 OK", json!({ "schema": AVRO_SCHEMAS[1] })),
@@ -134,6 +146,47 @@ async fn a_second_protobuf_type_is_rejected_with_a_registry_and_reported_without
     assert_eq!(node.rows("raw", 5).await, [PROTOBUF_JSON; 5]);
     assert_eq!(node.select("hex(raw)", "tenure_rejected"), [hex::encode_upper(&messages[1])]);
     assert!(node.select("error", "tenure_rejected")[0].contains("schema 12 gives it the type shop.Refund"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_decoded_key_identifies_its_row_across_schemas_tombstones_and_replays() {
+    let ((cluster, topic), has_second) = (shared_kafka(), Arc::<AtomicBool>::default());
+    let registry = registry(&Arc::new(true.into()), &has_second);
+    cluster.create_topic(&topic, 1, &[]);
+    // Each key has an `id`, and the `shop` 7 as a string.
+    let key = |schema: u8, id: u8| enveloped(schema, &[id * 2, 2, b'7']);
+    let order = |schema, id| Record::new(&topic, enveloped(1, AVRO)).key(key(schema, id));
+    let tombstone = |schema, id| Record::tombstone(&topic, key(schema, id));
+    cluster.send([order(21, 1), order(21, 2), order(21, 3), order(22, 1), tombstone(22, 2)]);
+    cluster.send([tombstone(23, 3), order(23, 4), order(21, 5)]);
+
+    let columns = json!({
+        "id": { "meta": "key", "at": "/id" }, "shop": { "meta": "key", "at": "/shop" }, "o": { "meta": "offset" },
+        "side": "/side",
+    });
+    let mut latest =
+        flow(Topic::Kafka(cluster, topic).source(&with_login(&registry)), json!({ "decode": "avro" }), columns);
+    latest["source"]["kafka"]["tombstones"] = json!("store");
+    let sink = &mut latest["sink"]["sqlite"];
+    (sink["key"], sink["on_conflict"]) = (json!(["id"]), json!("merge"));
+    let node = Node::start().await;
+    let database = rusqlite::Connection::open(node.path("feeds.db")).unwrap();
+    let table = "CREATE TABLE t (id UNIQUE, shop, o, side); CREATE TABLE closed AS SELECT 5 AS id;
+        CREATE TRIGGER refuse BEFORE INSERT ON t WHEN new.id IN closed BEGIN SELECT raise(ABORT, 'closed'); END";
+    database.execute_batch(table).unwrap();
+    node.apply(&latest).await;
+    let errors = || node.select("error", "tenure_rejected");
+    node.until("two keys and one row are rejected", async || errors().len() == 3).await;
+    let rows = || node.select("concat_ws(' ', quote(id), quote(shop), o, side)", "t ORDER BY id");
+    assert_eq!(rows(), ["1 '7' 3 SELL", "2 '7' 4", "3 '7' 2 SELL"]);
+    let is_about_key = |error: &&String| error.contains("key cannot be decoded: the registry has no schema 23");
+    assert_eq!(errors().iter().filter(is_about_key).count(), 2, "{:?}", errors());
+
+    has_second.store(true, Ordering::SeqCst);
+    database.execute_batch("DELETE FROM closed").unwrap();
+    succeeds(&node, "flow rejected f --replay --yes");
+    assert_eq!(rows(), ["1 '7' 3 SELL", "2 '7' 4", "3 '7' 5", "4 '7' 6 SELL", "5 '7' 7 SELL"]);
+    assert_eq!(errors(), [""; 0]);
 }
 
 for_brokers!(an_empty_protobuf_message_is_a_record_with_default_values: mqtt, nats);

@@ -3,7 +3,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::flow::spec::{Document, ProblemList, check::is_header_name, is_default};
+use super::Column;
+use crate::flow::spec::{
+    Document, KafkaSource, ProblemList, Sink,
+    check::{check_pointer, is_header_name},
+    is_default,
+};
 
 /// Maximum length of the name in a `header` column, in bytes.
 const MAX_HEADER_NAME_BYTES: usize = 128;
@@ -27,6 +32,10 @@ const CREDENTIAL_WORDS: [&str; 10] = [
 pub struct MetaColumn {
     /// The metadata to store.
     pub meta: MetaName,
+    /// For `key`: decode the key with the source's `registry`, and store the value at this JSON pointer, such as `/id`.
+    /// `""` is the entire decoded key. Default: the key is not decoded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Box<str>>,
     /// For `topic`: store only this part of the topic, counted from 1. The parts are separated by `/` in MQTT, and by
     /// `.` in NATS and Kafka. The value is NULL if the topic has fewer parts. Default: the entire topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,6 +110,19 @@ impl MetaColumn {
         if self.level == Some(0) {
             problems.add(format!("{path}.level"), "is 0, but the parts of a topic count from 1");
         }
+        if let Some(pointer) = &self.at {
+            check_pointer(&format!("{path}.at"), pointer, problems);
+            if document.source.get::<KafkaSource>().is_some_and(|kafka| kafka.registry.is_none()) {
+                problems.add(format!("{path}.at"), "requires `registry` in the source, which has the key's schema");
+            }
+        }
+    }
+}
+
+impl Sink {
+    /// Returns the pointer of each column that stores a part of a message's decoded key.
+    pub fn key_pointers(&self) -> impl Iterator<Item = &str> {
+        self.columns().filter_map(|it| if let Column::Meta(meta) = it.column { meta.at.as_deref() } else { None })
     }
 }
 

@@ -55,6 +55,8 @@ impl Keys {
             thousands,
             round,
         } = self;
+        // With `meta: key`, the pointer refers to the key instead of the record.
+        let (at, in_key) = if meta == Some(MetaName::Key) { (None, at.map(Box::from)) } else { (at, None) };
         let origin = at_most_one([
             ("at", at.is_some()),
             ("param", param.is_some()),
@@ -67,6 +69,9 @@ impl Keys {
             (if format.is_some() { "format" } else { "time_zone" }, format.is_some() || time_zone.is_some()),
             (if decimal.is_some() { "decimal" } else { "thousands" }, decimal.is_some() || thousands.is_some()),
         ])?;
+        if let Some(other) = conversion.or(base64.then_some("base64")).filter(|_| in_key.is_some()) {
+            return Err(E::custom(format!("`{other}` cannot be used for a part of a decoded key")));
+        }
         if let (Some(origin), Some(conversion), None) = (origin, conversion, &at) {
             return Err(E::custom(format!("`{conversion}` requires `at`, and cannot be used in a `{origin}` column")));
         }
@@ -91,7 +96,7 @@ impl Keys {
                 None => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands, round }),
             },
             (_, Some(param), ..) => Column::Param(ParamColumn { param, sql_type }),
-            (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, level, base64, sql_type, round }),
+            (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, at: in_key, level, base64, sql_type, round }),
             (.., Some(header)) => Column::Header(HeaderColumn { header, base64, sql_type }),
             (None, None, None, None) => return Err(E::custom("the key `at` is missing")),
         })

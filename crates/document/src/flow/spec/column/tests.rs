@@ -1,6 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::release::{Release, needed};
 
 fn document(source: &Value, column: &Value) -> Result<Document, String> {
     let sink = json!({ "sqlite": { "path": "x.db", "table": "t", "columns": { "c": column } } });
@@ -53,6 +54,8 @@ fn an_invalid_column_is_rejected_with_a_specific_error() {
         (json!({ "at": "/t", "epoch": "s", "format": "%F" }), "give `epoch` or `format`, not both"),
         (json!({ "at": "/t", "epoch": "s", "date_order": "dmy" }), "give `date_order` or `epoch`, not both"),
         (json!({ "at": "/t", "meta": "received_at" }), "give `at` or `meta`, not both"),
+        (json!({ "at": "/t", "meta": "key", "epoch": "s" }), "`epoch` cannot be used for a part of a decoded key"),
+        (json!({ "at": "/t", "meta": "key", "base64": true }), "`base64` cannot be used for a part"),
         (json!({ "header": "Date", "format": "%F" }), "`format` requires `at`"),
         (json!({ "at": "/d", "time_at": "/t" }), "`time_at` requires a `format`"),
         (json!({ "epoch": "s" }), "the key `at` is missing"),
@@ -81,4 +84,24 @@ fn a_column_can_store_only_message_headers_that_contain_no_credentials() {
         assert!(problem(&ingest(), &json!({ "header": name })).unwrap().contains("credentials"), "{name}");
     }
     assert_eq!(problem(&ingest(), &json!({ "header": "X-Author" })), None);
+}
+
+#[test]
+fn a_column_with_a_part_of_the_key_needs_a_registry_and_the_current_release() {
+    let (mut kafka, part) =
+        (json!({ "kafka": { "brokers": "h:1", "topic": "t" } }), json!({ "meta": "key", "at": "/id" }));
+    assert!(problem(&kafka, &part).unwrap().contains("columns.c.at: requires `registry`"));
+
+    kafka["kafka"]["registry"] = json!({ "url": "http://h" });
+    let release = |mut sink: Value| {
+        sink["path"] = json!("x.db");
+        let codec = json!({ "ndjson": { "decode": "avro" } });
+        let flow = json!({ "id": "f", "source": kafka, "codec": codec, "sink": { "sqlite": sink } });
+        needed(&serde_json::from_value::<Document>(flow).unwrap().check().unwrap(), Release::default())
+    };
+    let apart = json!({ "k": { "meta": "key" }, "id": { "at": "/id", "type": "text" } });
+    assert_eq!(release(json!({ "table": "t", "columns": apart })), Release::default());
+    let table = json!({ "table": "t", "columns": { "id": part } });
+    assert_eq!(release(json!({ "tables": [table] })), Release(0, 5, 0));
+    assert_eq!(release(table), Release(0, 5, 0));
 }
