@@ -9,6 +9,7 @@ use super::{
     column_epoch,
     column_format::{ColumnFormat, start},
     column_time::IsoTime,
+    extra_cells::ExtraCells,
 };
 use crate::{
     dates::{self, Reading},
@@ -22,8 +23,6 @@ const NOT_A_TIME: &str = "cannot be read as a time";
 #[derive(Debug, Default)]
 pub(super) struct DateColumns {
     columns: Box<[(usize, Conversion)]>,
-    /// The `time_at` pointers. Their values are read into extra cells, which follow the cells of the table's columns.
-    time_pointers: Box<[Box<str>]>,
 }
 
 #[derive(Debug)]
@@ -49,9 +48,8 @@ enum Notation {
 }
 
 impl DateColumns {
-    /// `width` is the number of cells in a row, without the extra cells.
-    pub(super) fn of(sink: &Sink, width: usize) -> DateColumns {
-        let (mut columns, mut time_pointers) = (Vec::new(), Vec::new());
+    pub(super) fn of(sink: &Sink, extra: &ExtraCells) -> DateColumns {
+        let mut columns = Vec::new();
         for (at, found @ RowColumn { column, empty_as_null, .. }) in sink.columns().enumerate() {
             let notation = match column {
                 Column::Epoch(column) => Notation::Epoch(column.epoch),
@@ -61,29 +59,10 @@ impl DateColumns {
                     continue;
                 }
             };
-            let (name, time_cell) = (found.label().into(), column.time_pointer().map(|_| width + time_pointers.len()));
-            time_pointers.extend(column.time_pointer().map(Box::from));
+            let (name, time_cell) = (found.label().into(), extra.of_column(at).next());
             columns.push((at, Conversion::Time(TimeColumn { name, notation, time_cell, empty_as_null })));
         }
-        DateColumns { columns: columns.into(), time_pointers: time_pointers.into() }
-    }
-
-    /// Returns the JSON pointer of each extra cell that [`DateColumns::rewrite`] needs.
-    pub(super) fn extra_pointers(&self) -> impl Iterator<Item = &str> {
-        self.time_pointers.iter().map(|pointer| &**pointer)
-    }
-
-    /// Returns the index of the extra cell for the column at `column`, if it has one.
-    pub(super) fn time_cell(&self, column: usize) -> Option<usize> {
-        self.columns.iter().find_map(|(at, conversion)| match conversion {
-            Conversion::Time(time) if *at == column => time.time_cell,
-            Conversion::Time(_) | Conversion::Order(_) => None,
-        })
-    }
-
-    /// Returns the number of extra cells.
-    pub(super) fn extra(&self) -> usize {
-        self.time_pointers.len()
+        DateColumns { columns: columns.into() }
     }
 
     /// Rewrites the dates and times in the last row, which must include the extra cells. `arrived` is the record's

@@ -23,6 +23,7 @@ mod date_columns;
 mod embedded;
 mod enclosing;
 mod expansion;
+mod extra_cells;
 mod format;
 mod frames;
 mod framing;
@@ -63,10 +64,10 @@ mod steps;
 #[cfg(test)]
 mod steps_tests;
 mod strays;
-mod xml;
 #[cfg(test)]
 mod tests;
 mod text_order;
+mod xml;
 
 pub use charset::Charset;
 pub use column_arrival::Arrival;

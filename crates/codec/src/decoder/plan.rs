@@ -12,6 +12,7 @@ use super::{
     date_columns::DateColumns,
     embedded::EmbeddedJson,
     expansion::Branch,
+    extra_cells::ExtraCells,
     format::{self, Format},
     matcher::Matcher,
     message::Message,
@@ -47,7 +48,7 @@ pub(super) struct Plan {
     pub(super) numbers: NumberColumns,
     /// Present only if the sink has routes.
     pub(super) router: Option<Box<Router>>,
-    /// The number of temporary cells that `dates` and `router` need.
+    /// The number of temporary cells that the columns and `router` need.
     pub(super) extra_cells: usize,
 }
 
@@ -57,6 +58,7 @@ struct PlanInputs<'s> {
     codec: &'s Codec,
     columns: Box<[Option<Box<str>>]>,
     syntax: Syntax,
+    extra: ExtraCells,
     dates: DateColumns,
     numbers: NumberColumns,
     router: Option<Box<Router>>,
@@ -68,18 +70,18 @@ impl Plan {
     /// Returns the plan for a flow, which is compiled only if no running flow has the same one.
     pub(super) fn of(spec: &Spec) -> Shared<Plan> {
         let (codec, columns) = (&spec.codec, columns(&spec.sink));
-        let dates = DateColumns::of(&spec.sink, columns.len());
-        let router = Router::of(spec, &columns, &dates);
+        let extra = ExtraCells::of(&spec.sink, columns.len());
+        let (dates, router) = (DateColumns::of(&spec.sink, &extra), Router::of(spec, &columns, &extra));
         let branches = spec.sink.routes().enumerate().filter_map(|(at, route)| Some((at, route.codec(codec)?)));
         let (syntax, numbers) = (syntax(codec, column_forms(spec)), NumberColumns::of(&spec.sink));
-        Plan::shared(PlanInputs { codec, columns, syntax, dates, numbers, router, branches: branches.collect() })
+        Plan::shared(PlanInputs { codec, columns, syntax, extra, dates, numbers, router, branches: branches.collect() })
     }
 
     /// Returns a plan for rows whose only cell is the unconverted value at `pointer`.
     pub(super) fn of_field(codec: &Codec, pointer: &str) -> Shared<Plan> {
         let (columns, syntax) = ([Some(Box::<str>::from(pointer))].into(), syntax(codec, [].into()));
-        let (dates, numbers, router, branches) = Default::default();
-        Plan::shared(PlanInputs { codec, columns, syntax, dates, numbers, router, branches })
+        let (extra, dates, numbers, router, branches) = Default::default();
+        Plan::shared(PlanInputs { codec, columns, syntax, extra, dates, numbers, router, branches })
     }
 
     /// Returns a message without the codec's `prefix`, or `None` if the message lacks that prefix.
@@ -101,13 +103,14 @@ impl Plan {
         plans.get_or_insert_with(key, || Plan::compile(inputs).into())
     }
 
-    fn compile(PlanInputs { codec, columns, syntax, dates, numbers, router, branches }: PlanInputs<'_>) -> Plan {
+    fn compile(PlanInputs { codec, columns, syntax, extra, dates, numbers, router, branches }: PlanInputs<'_>) -> Plan {
         let forms = codec.capabilities();
-        let extra = dates.extra_pointers().chain(router.iter().flat_map(|router| router.extra_pointers()));
-        let mut cells: Vec<_> = columns.iter().cloned().chain(extra.map(|pointer| Some(Box::from(pointer)))).collect();
+        let further = extra.pointers().chain(router.iter().flat_map(|router| router.extra_pointers()));
+        let mut cells: Vec<_> =
+            columns.iter().cloned().chain(further.map(|pointer| Some(Box::from(pointer)))).collect();
         let branch = |(at, codec): &(usize, Codec)| {
             let (table, mut own) = (&router.as_ref()?.routing.tables[*at], vec![None; cells.len()]);
-            for cell in table.columns().flat_map(|column| [Some(column), dates.time_cell(column)]).flatten() {
+            for cell in table.columns().flat_map(|column| extra.with_column(column)) {
                 own[cell] = cells[cell].take();
             }
             Branch::new((&table.name, table.flag()), codec, &own, &syntax)

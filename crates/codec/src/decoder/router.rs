@@ -8,7 +8,7 @@ use std::iter::repeat_n;
 use tenure_document::flow::spec::{RecordForm, Spec, Values};
 
 use super::{
-    date_columns::DateColumns,
+    extra_cells::ExtraCells,
     format::{Content, Record},
 };
 use crate::record::{
@@ -21,7 +21,7 @@ pub(super) struct Router {
     pub(super) routing: Routing,
     /// One rule for each table, except those that have their own `each`.
     rules: Box<[Option<Rule>]>,
-    /// The pointers that the conditions test. Their temporary cells follow those of [`DateColumns`].
+    /// The pointers that the conditions test. Their temporary cells follow those of [`ExtraCells`].
     pointers: Box<[Box<str>]>,
     /// Whether a record can lack a field. The other formats do not distinguish that from an empty field.
     is_json: bool,
@@ -42,7 +42,7 @@ struct Rule {
 
 impl Router {
     /// Returns `None` if the sink has no routes. `columns` has the pointer of each cell of a row.
-    pub(super) fn of(spec: &Spec, columns: &[Option<Box<str>>], dates: &DateColumns) -> Option<Box<Router>> {
+    pub(super) fn of(spec: &Spec, columns: &[Option<Box<str>>], extra: &ExtraCells) -> Option<Box<Router>> {
         let routing = Routing::of(&spec.sink)?;
         let (mut pointers, mut rules) = (Vec::<Box<str>>::new(), Vec::new());
         for (route, table) in spec.sink.routes().zip(&routing.tables) {
@@ -55,14 +55,14 @@ impl Router {
                     pointers.push(pointer.into());
                     pointers.len() - 1
                 });
-                columns.len() + dates.extra() + index
+                extra.end() + index
             };
             let mapped = || table.columns().filter_map(|at| Some((at, columns[at].as_deref()?)));
             rules.push(Some(Rule {
                 conditions: route.conditions.iter().map(|(at, values)| (cell_of(at), values.clone())).collect(),
                 fields: mapped().filter(|(_, pointer)| pointer.starts_with('/')).map(|(at, _)| at).collect(),
                 has_record_column: mapped().any(|(_, pointer)| matches!(pointer, "" | "^")),
-                extracted: mapped().flat_map(|(at, _)| [Some(at), dates.time_cell(at)]).flatten().collect(),
+                extracted: mapped().flat_map(|(at, _)| extra.with_column(at)).collect(),
             }));
         }
         Some(Box::new(Router {

@@ -170,8 +170,13 @@ impl Column {
     }
 
     /// Returns the JSON pointer to the time of day, if the record has it in a separate field.
-    pub fn time_pointer(&self) -> Option<&str> {
+    fn time_pointer(&self) -> Option<&str> {
         if let Column::Format(column) = self { column.time_at.as_deref() } else { None }
+    }
+
+    /// Returns the pointers that the column reads besides `at`.
+    pub fn further_pointers(&self) -> impl Iterator<Item = &str> {
+        self.time_pointer().into_iter()
     }
 
     /// Returns the JSON pointer, unless the column stores a converted time or number in place of the value that it
