@@ -11,7 +11,8 @@ use tracing::{Level, warn};
 
 use crate::hosted::{HostedNode, NodeFailure, NodeHost};
 
-/// Stack size of the runtime threads. In a debug build, parsing YAML down to its depth limit overflows the usual 2 MiB.
+/// Stack size of the runtime threads. In a debug build, parsing YAML or an expression down to its depth limit
+/// overflows the usual 2 MiB.
 const STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 };
 
 /// Runs a node until it receives SIGTERM or SIGINT, or its terminal is closed. The node then hands over its flows and

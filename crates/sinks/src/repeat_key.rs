@@ -255,7 +255,8 @@ fn origin(column: &Column) -> Origin {
         | Column::Epoch(_)
         | Column::Format(_)
         | Column::Meta(_)
-        | Column::Header(_) => Origin::Record,
+        | Column::Header(_)
+        | Column::Computed(_) => Origin::Record,
     }
 }
 

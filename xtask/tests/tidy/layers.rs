@@ -94,6 +94,7 @@ fn a_change_to_the_planner_does_not_rebuild_the_data_path_or_the_connectors() {
 #[test]
 fn the_pure_crates_have_no_runtime_clock_socket_or_rng_dependency() {
     let allowed: BTreeSet<String> = [
+        "cel",
         "encoding_rs",
         "indexmap",
         "jiff",

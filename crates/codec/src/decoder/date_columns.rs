@@ -54,12 +54,14 @@ impl DateColumns {
             let notation = match column {
                 Column::Epoch(column) => Notation::Epoch(column.epoch),
                 Column::Format(column) => Notation::Format(ColumnFormat::new(column)),
+                Column::Computed(column) if let Some(unit) = column.epoch => Notation::Epoch(unit),
                 other => {
                     columns.extend(other.date_order().map(|order| (at, Conversion::Order(order))));
                     continue;
                 }
             };
-            let (name, time_cell) = (found.label().into(), extra.of_column(at).next());
+            let time_cell = extra.of_column(at).next().filter(|_| matches!(notation, Notation::Format(_)));
+            let name = found.label().into();
             columns.push((at, Conversion::Time(TimeColumn { name, notation, time_cell, empty_as_null })));
         }
         DateColumns { columns: columns.into() }

@@ -91,6 +91,10 @@ impl Matcher {
         self.regex.capture_names().enumerate().filter_map(|(number, name)| Some((number, name?)))
     }
 
+    pub(super) fn has_groups(&self) -> bool {
+        self.regex.captures_len() > 1
+    }
+
     /// True if the pattern matches anywhere in `text`.
     pub(super) fn is_match(&self, text: &str) -> bool {
         self.search(text, |text| self.regex.is_match(text))

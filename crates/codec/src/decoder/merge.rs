@@ -3,20 +3,11 @@
 //! A record's identity is a hash of its table's key if the document names one, and otherwise of the values that its row
 //! takes from it. A counter or a time that differs by connection therefore does no harm, unless it is stored.
 
-use std::cell::Cell as Counter;
-
-use tenure_document::flow::{
-    Spec,
-    spec::{BinaryFormat, RowColumn},
-};
+use tenure_document::flow::{Spec, spec::RowColumn};
 use tenure_flow_rules::continuity::{Alignment, MAX_LAG_MS, Matcher, RepeatRule, Sameness, Seen, WallTime};
 
-use super::{
-    FrameDecoder, Mark,
-    embedded::EmbeddedJson,
-    steps::{Path, Steps},
-};
-use crate::record::{Cell, Position, Row, identity::stable_hash};
+use super::{FrameDecoder, Mark};
+use crate::record::{Batch, Cell, Position, Row, identity::stable_hash};
 
 /// What a later decoder needs to continue with the same reader's frames.
 #[derive(Clone, Debug, Default)]
@@ -39,9 +30,8 @@ pub struct ConnectionMerge {
     pub(super) rule: RepeatRule,
     /// Whether each column is part of a record's identity. Any further cells of a row always are.
     columns: Box<[bool]>,
-    /// The steps from a record to the elements of each table that has its own `each`. They are part of its identity.
-    branches: Box<[Steps]>,
-    embedded: EmbeddedJson,
+    /// The hash of what the current record gives to the tables that have their own `each`, if there is anything.
+    branches: Option<u64>,
     /// `None` for a second connection, which only needs the identities.
     matcher: Option<Matcher>,
     anchor: Option<Position>,
@@ -84,14 +74,10 @@ impl ConnectionMerge {
     /// Creates the state that only identifies records.
     pub fn new(spec: &Spec) -> Box<ConnectionMerge> {
         let (rule, skips_conflicts) = (RepeatRule::of(spec), spec.sink.skips_conflicts());
-        let is_xml = spec.codec.binary_format() == Some(&BinaryFormat::Xml);
-        let branches = spec.sink.routes().filter_map(|route| Some(Steps::new(route.each?.steps(), is_xml)));
-        let embedded = spec.codec.settings().parse_json().iter().filter(|at| !at.starts_with('^'));
         Box::new(ConnectionMerge {
             rule,
-            branches: branches.collect(),
-            embedded: EmbeddedJson::new(embedded.map(String::as_str)),
             columns: spec.each_table().iter().flat_map(|it| identifying_columns(it, rule, skips_conflicts)).collect(),
+            branches: None,
             matcher: None,
             anchor: None,
             overlap_end: WallTime::MIN,
@@ -152,7 +138,7 @@ impl ConnectionMerge {
     /// Classifies the frame's next record. `row` is absent if the record has no values.
     pub(super) fn classify(&mut self, text: &str, row: Option<Row<'_>>, mark: Option<&Mark<'_>>) -> Sameness {
         if self.next == self.frame.len() {
-            let identity = row.and_then(|row| self.identify(text, row, mark));
+            let identity = row.and_then(|row| self.identify(row, mark));
             let seen = Seen {
                 identity: identity.unwrap_or_else(|| stable_hash(text)),
                 arrived: self.arrived,
@@ -169,10 +155,23 @@ impl ConnectionMerge {
         sameness
     }
 
+    /// Notes the records within the next record, which are part of its identity.
+    pub(super) fn note_branches(&mut self, Batch { rows, rejected, .. }: &Batch) {
+        let of_rows = rows.iter().fold(0, |hash, row| self.mix_row(hash, row).0);
+        let hash = rejected.iter().fold(of_rows, |hash, it| mix(hash, &String::from_utf8_lossy(&it.raw)));
+        self.branches = (rows.len() + rejected.len() > 0).then_some(hash);
+    }
+
     /// Returns `None` for a row that lacks its key or its position, such as a heartbeat.
-    fn identify(&self, text: &str, row: Row<'_>, mark: Option<&Mark<'_>>) -> Option<u64> {
-        let mut hash = if self.rule == RepeatRule::Position { mix(0, &mark?.text) } else { 0 };
-        let mut has_value = self.rule == RepeatRule::Position;
+    fn identify(&self, row: Row<'_>, mark: Option<&Mark<'_>>) -> Option<u64> {
+        let start = if self.rule == RepeatRule::Position { mix(0, &mark?.text) } else { 0 };
+        let (hash, has_value) = self.mix_row(start ^ self.branches.unwrap_or_default(), row);
+        (has_value || self.rule == RepeatRule::Position || self.branches.is_some()).then_some(hash)
+    }
+
+    /// Adds the identifying cells of a row to `hash`. Also returns whether any of them has a value.
+    fn mix_row(&self, mut hash: u64, row: Row<'_>) -> (u64, bool) {
+        let mut has_value = false;
         for (index, cell) in row.iter().enumerate().filter(|(index, _)| self.columns.get(*index) != Some(&false)) {
             has_value |= index < self.columns.len() && cell != Cell::Null;
             hash = match cell {
@@ -181,15 +180,7 @@ impl ConnectionMerge {
                 Cell::Number(text) | Cell::Text(text) | Cell::Json(text) => mix(hash, text),
             };
         }
-        for steps in &self.branches {
-            let (text, last_id) = (self.embedded.expand(text), Counter::new(0));
-            // A record with another shape is rejected later, and needs an identity all the same.
-            let _shape = steps.walk(&mut Path::new(&text, &last_id, &[]), &mut |path| {
-                (hash, has_value) = (mix(mix(hash, path.last().key.unwrap_or_default()), path.last().text), true);
-                Ok(())
-            });
-        }
-        has_value.then_some(hash)
+        (hash, has_value)
     }
 
     /// Notes that the record which was classified last repeats one of its own connection.

@@ -9,6 +9,7 @@ use tenure_document::{
 
 use super::{
     charset::Charset,
+    computed::ComputedColumns,
     date_columns::DateColumns,
     embedded::EmbeddedJson,
     expansion::Branch,
@@ -44,6 +45,7 @@ pub(super) struct Plan {
     /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a column whose
     /// value does not come from the record.
     pub(super) columns: Box<[Option<Box<str>>]>,
+    pub(super) computed: ComputedColumns,
     pub(super) dates: DateColumns,
     pub(super) numbers: NumberColumns,
     /// Present only if the sink has routes.
@@ -59,6 +61,7 @@ struct PlanInputs<'s> {
     columns: Box<[Option<Box<str>>]>,
     syntax: Syntax,
     extra: ExtraCells,
+    computed: ComputedColumns,
     dates: DateColumns,
     numbers: NumberColumns,
     router: Option<Box<Router>>,
@@ -71,17 +74,28 @@ impl Plan {
     pub(super) fn of(spec: &Spec) -> Shared<Plan> {
         let (codec, columns) = (&spec.codec, columns(&spec.sink));
         let extra = ExtraCells::of(&spec.sink, columns.len());
+        let computed = ComputedColumns::of(&spec.sink, &extra);
         let (dates, router) = (DateColumns::of(&spec.sink, &extra), Router::of(spec, &columns, &extra));
         let branches = spec.sink.routes().enumerate().filter_map(|(at, route)| Some((at, route.codec(codec)?)));
         let (syntax, numbers) = (syntax(codec, column_forms(spec)), NumberColumns::of(&spec.sink));
-        Plan::shared(PlanInputs { codec, columns, syntax, extra, dates, numbers, router, branches: branches.collect() })
+        Plan::shared(PlanInputs {
+            codec,
+            columns,
+            syntax,
+            extra,
+            computed,
+            dates,
+            numbers,
+            router,
+            branches: branches.collect(),
+        })
     }
 
     /// Returns a plan for rows whose only cell is the unconverted value at `pointer`.
     pub(super) fn of_field(codec: &Codec, pointer: &str) -> Shared<Plan> {
         let (columns, syntax) = ([Some(Box::<str>::from(pointer))].into(), syntax(codec, [].into()));
-        let (extra, dates, numbers, router, branches) = Default::default();
-        Plan::shared(PlanInputs { codec, columns, syntax, extra, dates, numbers, router, branches })
+        let (extra, computed, dates, numbers, router, branches) = Default::default();
+        Plan::shared(PlanInputs { codec, columns, syntax, extra, computed, dates, numbers, router, branches })
     }
 
     /// Returns a message without the codec's `prefix`, or `None` if the message lacks that prefix.
@@ -103,7 +117,9 @@ impl Plan {
         plans.get_or_insert_with(key, || Plan::compile(inputs).into())
     }
 
-    fn compile(PlanInputs { codec, columns, syntax, extra, dates, numbers, router, branches }: PlanInputs<'_>) -> Plan {
+    fn compile(
+        PlanInputs { codec, columns, syntax, extra, computed, dates, numbers, router, branches }: PlanInputs<'_>,
+    ) -> Plan {
         let forms = codec.capabilities();
         let further = extra.pointers().chain(router.iter().flat_map(|router| router.extra_pointers()));
         let mut cells: Vec<_> =
@@ -130,6 +146,7 @@ impl Plan {
             branches,
             extra_cells: cells.len() - columns.len(),
             columns,
+            computed,
             dates,
             numbers,
             router,
@@ -149,6 +166,8 @@ fn column_forms(spec: &Spec) -> Box<[ColumnForm]> {
             .and_then(|route| route.each.map(|_| true))
             .or(spec.codec.each().map(|it| matches!(it, Each::Steps(_))))
         {
+            _ if spec.codec.capabilities().input != RecordForm::Json => ColumnForm::Unknown,
+            _ if column.column.computed().is_some() => ColumnForm::Plain,
             _ if is_json || route.is_some_and(|route| route.table.columns.is_empty()) => ColumnForm::Json,
             _ if column.column.sql_type().is_some_and(|name| name.contains('[')) => ColumnForm::Array,
             // In a document that an earlier release could run, a text column keeps the quotes of a string.

@@ -42,10 +42,8 @@ impl RecordTimes {
     /// Returns `None` unless the flow has `supervision.lag`.
     pub(super) fn of(spec: &Spec) -> Option<Box<RecordTimes>> {
         let at = spec.supervision.lag.as_ref()?.at.as_str();
-        let converts =
-            |column: &Column| matches!(column, Column::Epoch(_) | Column::Format(_)) || column.date_order().is_some();
-        let candidates =
-            Vec::from_iter(spec.sink.columns().enumerate().filter(|(_, it)| it.column.pointer() == Some(at)));
+        let converts = |column: &Column| column.is_time() || column.date_order().is_some();
+        let candidates = Vec::from_iter(spec.sink.columns_with_time(at));
         let by_table = candidates.chunk_by(|(_, one), (_, other)| one.table == other.table);
         let best = by_table.filter_map(|all| all.iter().max_by_key(|(_, it)| converts(it.column)));
         let columns: Box<[usize]> = best.map(|(index, _)| *index).collect();

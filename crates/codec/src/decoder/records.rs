@@ -166,6 +166,9 @@ impl Records {
                 }
             }
             None => {
+                if self.needs_branch_identity() {
+                    self.identify_branches(&mut None, &Path::new(text, &Cell::new(0), &[]), limit);
+                }
                 let novelty = self.record(text, None, true, &mut reading);
                 self.rows.note_record(&mut reading.batch.rows, extent);
                 if !self.rows.plan.branches.is_empty() {
@@ -373,6 +376,7 @@ impl Records {
         reading.context = context_of(&values.rows);
         let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
         let (mut path, mut has_records) = (Path::new(text, &last_id, &[]), false);
+        let mut for_identity = None;
         each.steps.walk_from(Some(first), &mut path, &mut |path| {
             if !std::mem::replace(&mut has_records, true) {
                 self.observer.array_found();
@@ -384,6 +388,9 @@ impl Records {
             let since = (reading.batch.rows.extent(), reading.batch.rejected.len());
             reading.index = Some(path.last().index);
             let novelty = if record.len() <= self.max_record as usize {
+                if self.needs_branch_identity() {
+                    self.identify_branches(&mut for_identity, path, limit);
+                }
                 self.record(record, Some(&values.rows).filter(|_| is_wanted), is_wanted, reading)
             } else {
                 self.monitors.note_unnumbered(1);
@@ -402,6 +409,21 @@ impl Records {
             self.observer.array_found();
         }
         Ok(is_found)
+    }
+
+    #[inline]
+    fn needs_branch_identity(&self) -> bool {
+        self.repeats.merge.is_some() && !self.rows.plan.branches.is_empty()
+    }
+
+    /// Decodes the records within the one at the end of `path` in advance, because they are part of its identity.
+    #[inline(never)]
+    fn identify_branches(&mut self, expansion: &mut Option<Expansion>, path: &Path<'_, '_>, limit: usize) {
+        let expansion = expansion.get_or_insert_with(|| Expansion::new(&self.rows, path.elements[0].text, limit));
+        let (mut batch, mut max_weight) = (Batch::default(), limit);
+        // An error occurs again when the records are decoded for the sink.
+        let _error = expansion.read_branches(&self.rows, path, (&mut batch, &mut max_weight), &mut |_, _| ());
+        self.repeats.merge.iter_mut().for_each(|merge| merge.note_branches(&batch));
     }
 
     #[inline(never)]

@@ -278,8 +278,9 @@ impl Replayer {
     /// decoded from the original.
     fn restore_values(&self, text: &str, first: usize, rows: &mut Rows) -> Result<(), ReplayError> {
         let is_null = |at: &usize| (first..rows.len()).all(|row| rows.row(row).cell(*at) == Cell::Null);
+        let lacks_value = |at: &usize| is_null(at) && !self.reader.plan.computed.has_result(*at, rows);
         let mut lost: Vec<usize> =
-            self.mapped_columns().filter(is_null).filter(|at| self.is_routed(*at, rows)).collect();
+            self.mapped_columns().filter(lacks_value).filter(|at| self.is_routed(*at, rows)).collect();
         let Ok(stored) = serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text) else {
             return Ok(());
         };

@@ -196,7 +196,10 @@ impl RowReader {
         let record = match read {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
-                let filled = arrival.and_then(|()| self.plan.dates.rewrite(rows, self.arrived().unwrap_or_default()));
+                let is_computed = !self.plan.computed.is_empty() && !matches!(content, Content::Invalid(_));
+                let filled =
+                    if is_computed { arrival.and_then(|()| self.plan.computed.rewrite(rows)) } else { arrival };
+                let filled = filled.and_then(|()| self.plan.dates.rewrite(rows, self.arrived().unwrap_or_default()));
                 let filled = filled.and_then(|()| self.plan.numbers.rewrite(rows));
                 Record { mark, content: filled.map_or_else(Content::Invalid, |()| content) }
             }

@@ -8,14 +8,14 @@ use tenure_flow_rules::symptom::SymptomKind;
 use super::{Decoded, Frame, FrameDecoder, Replayer};
 use crate::record::{Batch, Cell, Rejected};
 
-fn flow(codec: &Value, mut sink: Value) -> Spec {
+pub(super) fn flow(codec: &Value, mut sink: Value) -> Spec {
     sink["path"] = json!("x");
     let source = json!({ "http": { "url": "http://h" } });
     let flow = json!({ "id": "f", "source": source, "codec": { "ndjson": codec }, "sink": { "sqlite": sink } });
     serde_json::from_value::<Document>(flow).unwrap().check().unwrap()
 }
 
-fn table(codec: &Value, columns: &Value) -> Spec {
+pub(super) fn table(codec: &Value, columns: &Value) -> Spec {
     flow(codec, json!({ "table": "t", "columns": columns }))
 }
 
@@ -29,12 +29,12 @@ fn decode_all(spec: &Spec, messages: &[Value]) -> (FrameDecoder, Batch, Decoded)
     (decoder, batch, total)
 }
 
-fn decode(spec: &Spec, message: &Value) -> Batch {
+pub(super) fn decode(spec: &Spec, message: &Value) -> Batch {
     decode_all(spec, std::slice::from_ref(message)).1
 }
 
 /// Returns each row as an object of the columns that are not NULL.
-fn rows(spec: &Spec, batch: &Batch) -> Vec<Value> {
+pub(super) fn rows(spec: &Spec, batch: &Batch) -> Vec<Value> {
     let value = |(column, cell): (RowColumn<'_>, Cell<'_>)| {
         let value = match cell {
             Cell::Null => return None,
@@ -47,7 +47,7 @@ fn rows(spec: &Spec, batch: &Batch) -> Vec<Value> {
     batch.rows.iter().map(|row| Value::from_iter(spec.sink.columns().zip(row.iter()).filter_map(value))).collect()
 }
 
-fn stored(codec: &Value, columns: &Value, message: &Value) -> Value {
+pub(super) fn stored(codec: &Value, columns: &Value, message: &Value) -> Value {
     let spec = table(codec, columns);
     let batch = decode(&spec, message);
     assert_eq!(batch.rejected.first().map(|it| &it.error), None);
@@ -55,7 +55,7 @@ fn stored(codec: &Value, columns: &Value, message: &Value) -> Value {
 }
 
 /// Replays a record as it is read back from a sink.
-fn replay(spec: &Spec, rejected: &Rejected) -> Batch {
+pub(super) fn replay(spec: &Spec, rejected: &Rejected) -> Batch {
     let stored =
         Rejected::from_stored(&rejected.error, rejected.raw.clone(), rejected.length, rejected.details(usize::MAX));
     let mut batch = Batch::default();
@@ -63,7 +63,7 @@ fn replay(spec: &Spec, rejected: &Rejected) -> Batch {
     batch
 }
 
-fn rejected_by_table(spec: &Spec, batch: &Batch, row: usize) -> Rejected {
+pub(super) fn rejected_by_table(spec: &Spec, batch: &Batch, row: usize) -> Rejected {
     let labels = Vec::from_iter(spec.sink.columns().map(|it| Box::<str>::from(it.label())));
     let raw = match crate::record::routing::Routing::of(&spec.sink) {
         Some(routing) => routing.readable(batch.rows.row(row)),
@@ -332,17 +332,21 @@ fn a_mistyped_each_of_the_only_table_is_reported() {
 
 #[test]
 fn the_elements_of_a_table_are_part_of_a_records_identity() {
-    let levels = json!({ "table": "l", "each": "/levels", "columns": { "p": "" } });
-    let spec = flow(&json!({}), json!({ "tables": [{ "table": "b", "columns": { "s": "/s" } }, levels] }));
-    let identity = |message: Value| {
-        let (batch, mut merge) = (decode(&spec, &message), super::ConnectionMerge::new(&spec));
-        merge.classify(&message.to_string(), Some(batch.rows.row(0)), None);
-        merge.end_frame(b"", false);
-        merge.take_unlogged()[0].identity
-    };
-    let first = identity(json!({ "s": "a", "levels": [1], "counter": 1 }));
-    assert_eq!(first, identity(json!({ "s": "a", "levels": [1], "counter": 2 })));
-    assert_ne!(first, identity(json!({ "s": "a", "levels": [2], "counter": 1 })));
+    let levels = json!({ "table": "l", "each": "/levels", "columns": { "p": "", "s": "../s" } });
+    for codec in [json!({}), json!({ "each": "" })] {
+        let spec = flow(&codec, json!({ "tables": [levels] }));
+        let identity = |message: Value| {
+            let mut decoder = FrameDecoder::new(&spec, None);
+            decoder.set_merge(Some(super::ConnectionMerge::new(&spec)));
+            decoder
+                .decode(&Frame { bytes: message.to_string().into_bytes().into(), defect: None }, &mut Batch::default());
+            decoder.merge().unwrap().take_unlogged()[0].identity
+        };
+        let first = identity(json!({ "s": "a", "levels": [1], "counter": 1 }));
+        assert_eq!(first, identity(json!({ "s": "a", "levels": [1], "counter": 2 })));
+        assert_ne!(first, identity(json!({ "s": "a", "levels": [2], "counter": 1 })));
+        assert_ne!(first, identity(json!({ "s": "b", "levels": [1], "counter": 1 })));
+    }
 }
 
 #[test]

@@ -95,7 +95,7 @@ fn each_document_error_gives_its_location_and_how_to_fix_it() {
         ),
         (
             ("seq: /seq, price", "seq: { at: /seq, typ: bigint }, price"),
-            "f.yaml:8:80: unknown key `typ`; did you mean `type`? Valid names: at, type, param, date_order, epoch, format, time_at, time_zone, meta, header, level, base64, decimal, thousands, round",
+            "f.yaml:8:80: unknown key `typ`; did you mean `type`? Valid names: at, type, param, date_order, epoch, format, time_at, time_zone, meta, header, level, base64, decimal, thousands, round, expr, with",
         ),
         (
             ("seq: /seq, price", "seq: 7, price"),

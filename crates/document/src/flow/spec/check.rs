@@ -93,7 +93,7 @@ impl Document {
         } else if matches!(lag.at.as_str(), "" | "^") {
             problems.add(path, format!("{:?} is not a field; name the field that holds the time, as in /ts", lag.at));
         } else if !Place::parse(&lag.at).is_independent_of_steps()
-            && self.sink.columns().all(|it| it.column.pointer() != Some(&lag.at))
+            && self.sink.columns_with_time(&lag.at).next().is_none()
         {
             problems.add(path, format!("{:?} depends on a step of `each`, so a column must store it too", lag.at));
         } else {

@@ -1,6 +1,8 @@
 //! The columns of a sink's table, and where each column gets its value.
 
 mod arrival;
+mod computed;
+mod expression;
 mod parse;
 #[cfg(test)]
 mod tests;
@@ -15,6 +17,8 @@ use super::{Document, ProblemList, RowField, is_default};
 
 pub use self::{
     arrival::{HeaderColumn, MetaColumn, MetaName},
+    computed::ComputedColumn,
+    expression::Expression,
     time::{EpochColumn, EpochUnit, FormatColumn},
     time_format::{MAX_TIME_FORMAT_BYTES, TimeFormat, TimeMismatch},
     time_zone::LocalZone,
@@ -43,6 +47,8 @@ pub enum Column {
     Meta(MetaColumn),
     /// A header of the message in which the record arrived.
     Header(HeaderColumn),
+    /// The result of an expression over values of the record.
+    Computed(Box<ComputedColumn>),
 }
 
 /// A column that stores a parameter of the flow, for example to tell feeds apart in a shared table.
@@ -119,7 +125,7 @@ impl Column {
     /// Returns how the setting at `path`, relative to a column, may be filled from a catalog's row.
     pub fn row_field(path: &[&str]) -> Option<RowField> {
         match path {
-            [] | ["at" | "time_at"] => Some(RowField::TEXT),
+            [] | ["at" | "time_at"] | ["with", _] => Some(RowField::TEXT),
             ["date_order"] => Some(RowField::Plain("dmy")),
             ["decimal"] => Some(RowField::Plain(",")),
             ["thousands"] => Some(RowField::Plain(" ")),
@@ -141,6 +147,7 @@ impl Column {
             Column::Header(column) => column.check(document, path, problems),
             Column::Meta(column) => column.check(document, path, problems),
             Column::Typed(column) => column.check(path, problems),
+            Column::Computed(column) => column.check(document, path, problems),
             Column::At(_) | Column::Param(_) | Column::Epoch(_) => (),
         }
         if self.is_time() && self.sql_type().is_some_and(time::is_numeric) {
@@ -165,6 +172,7 @@ impl Column {
             Column::At(at) | Column::Typed(TypedColumn { at, .. }) => Some(at),
             Column::Epoch(column) => Some(&column.at),
             Column::Format(column) => Some(&column.at),
+            Column::Computed(column) => Some(&column.at),
             Column::Param(_) | Column::Meta(_) | Column::Header(_) => None,
         }
     }
@@ -176,13 +184,20 @@ impl Column {
 
     /// Returns the pointers that the column reads besides `at`.
     pub fn further_pointers(&self) -> impl Iterator<Item = &str> {
-        self.time_pointer().into_iter()
+        let named = self.computed().into_iter().flat_map(|column| column.with.values());
+        self.time_pointer().into_iter().chain(named.map(String::as_str))
     }
 
-    /// Returns the JSON pointer, unless the column stores a converted time or number in place of the value that it
+    /// Returns the settings of a column that has an expression.
+    pub fn computed(&self) -> Option<&ComputedColumn> {
+        if let Column::Computed(column) = self { Some(column) } else { None }
+    }
+
+    /// Returns the JSON pointer, unless the column stores a converted or computed value in place of the one that it
     /// points to.
     pub fn verbatim_pointer(&self) -> Option<&str> {
-        self.pointer().filter(|_| !self.is_time() && self.number_separators().is_none() && !self.rounds())
+        let is_converted = self.is_time() || self.number_separators().is_some() || self.rounds();
+        self.pointer().filter(|_| !is_converted && self.computed().is_none())
     }
 
     /// Returns the header's name as it is written in the document, if the value comes from a header.
@@ -191,10 +206,11 @@ impl Column {
     }
 
     /// True if the codec produces a timestamp for this column.
-    fn is_time(&self) -> bool {
+    pub fn is_time(&self) -> bool {
         match self {
             Column::Epoch(_) | Column::Format(_) => true,
             Column::Meta(column) => column.meta.is_time(),
+            Column::Computed(column) => column.epoch.is_some(),
             Column::At(_) | Column::Typed(_) | Column::Param(_) | Column::Header(_) => false,
         }
     }
@@ -228,6 +244,7 @@ impl Column {
             Column::Epoch(column) => column.round,
             Column::Format(column) => column.round,
             Column::Meta(column) => column.round,
+            Column::Computed(column) => column.round,
             Column::At(_) | Column::Param(_) | Column::Header(_) => false,
         }
     }
@@ -247,6 +264,7 @@ impl Column {
             Column::Format(c) => c.sql_type.as_deref(),
             Column::Meta(c) => c.sql_type.as_deref().or(c.meta.is_number().then_some("bigint")),
             Column::Header(c) => c.sql_type.as_deref(),
+            Column::Computed(c) => c.sql_type.as_deref(),
         };
         given.or(self.is_time().then_some(TIME_TYPE))
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
-use super::{Codec, Column, Document, Param, Spec, Table, Text, Values};
+use super::{Codec, Column, Document, Each, Param, Spec, Table, Text, Values};
 
 /// A document's codec, and where its tables get their values. It contains no secrets. The spool stores it as JSON, so
 /// every later release must be able to read it.
@@ -21,18 +21,21 @@ struct TableInput {
     name: String,
     columns: IndexMap<String, Column>,
     conditions: BTreeMap<String, Values>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    each: Option<Each>,
 }
 
 impl InputFormat {
     /// Returns the format that a document expects.
     pub fn of(Document { codec, sink, .. }: &Document) -> InputFormat {
-        let input = |Table { name, columns, .. }: Table<'_>, conditions| TableInput {
+        let input = |Table { name, columns, .. }: Table<'_>, conditions, each| TableInput {
             name: name.to_owned(),
             columns: columns.clone(),
             conditions,
+            each,
         };
-        let routes = sink.routes().map(|route| input(route.table, route.conditions.clone()));
-        let tables = sink.table().map(|table| input(table, BTreeMap::new())).into_iter().chain(routes).collect();
+        let routes = sink.routes().map(|route| input(route.table, route.conditions.clone(), route.each.cloned()));
+        let tables = sink.table().map(|table| input(table, BTreeMap::new(), None)).into_iter().chain(routes).collect();
         InputFormat { codec: codec.clone(), tables }
     }
 
@@ -53,8 +56,13 @@ impl InputFormat {
                     column.clone_from(old);
                 }
             }
-            if let Some((conditions, old)) = sink.routed_conditions_mut(index).zip(same) {
-                conditions.clone_from(&old.conditions);
+            let renamed =
+                self.tables.get(index).filter(|old| self.tables.len() == names.len() && !names.contains(&old.name));
+            if let Some(((each, conditions), old)) = sink.routed_selection_mut(index).zip(same.or(renamed)) {
+                each.clone_from(&old.each);
+                if same.is_some() {
+                    conditions.clone_from(&old.conditions);
+                }
             }
         }
     }
@@ -109,6 +117,14 @@ mod tests {
         let expected = json!({ "table": "u", "columns": { "added": "/a", "at": { "at": "/t", "epoch": "ms" } } });
         assert_merged(&old, &new, &expected);
         assert_merged(&old, &old, &old);
+    }
+
+    #[test]
+    fn old_input_keeps_the_steps_of_a_listed_table() {
+        let sink = |name, each| json!({ "tables": [{ "table": name, "each": each, "columns": { "id": "../id" } }] });
+        for name in ["t", "renamed"] {
+            assert_merged(&sink("t", "/items"), &sink(name, "/lines"), &sink(name, "/items"));
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Deserialises a [`Column`]. A derived untagged enum would not report which key or value is wrong.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::{
     Deserialize, Deserializer,
@@ -8,8 +8,8 @@ use serde::{
 };
 
 use super::{
-    Column, DateOrder, EpochColumn, EpochUnit, FormatColumn, HeaderColumn, MetaColumn, MetaName, ParamColumn,
-    TypedColumn,
+    Column, ComputedColumn, DateOrder, EpochColumn, EpochUnit, FormatColumn, HeaderColumn, MetaColumn, MetaName,
+    ParamColumn, TypedColumn,
 };
 
 /// The keys of all forms of a column.
@@ -34,6 +34,9 @@ struct Keys {
     thousands: Option<Box<str>>,
     #[serde(default)]
     round: bool,
+    expr: Option<String>,
+    #[serde(default)]
+    with: BTreeMap<String, String>,
 }
 
 impl Keys {
@@ -54,6 +57,8 @@ impl Keys {
             decimal,
             thousands,
             round,
+            expr,
+            with,
         } = self;
         // With `meta: key`, the pointer refers to the key instead of the record.
         let (at, in_key) = if meta == Some(MetaName::Key) { (None, at.map(Box::from)) } else { (at, None) };
@@ -75,6 +80,15 @@ impl Keys {
         if let (Some(origin), Some(conversion), None) = (origin, conversion, &at) {
             return Err(E::custom(format!("`{conversion}` requires `at`, and cannot be used in a `{origin}` column")));
         }
+        if expr.is_none() && !with.is_empty() {
+            return Err(E::custom("`with` requires `expr`"));
+        }
+        if expr.is_some() && at.is_none() {
+            return Err(E::custom("`expr` requires `at` with a pointer into the record"));
+        }
+        if let Some(other) = conversion.filter(|_| expr.is_some() && epoch.is_none()) {
+            return Err(E::custom(format!("give `expr` or `{other}`, not both")));
+        }
         if time_at.is_some() && format.is_none() {
             return Err(E::custom("`time_at` requires a `format`, such as \"%Y-%m-%d %H:%M:%S\""));
         }
@@ -88,12 +102,15 @@ impl Keys {
             return Err(E::custom("`round` requires `at` or `meta`"));
         }
         Ok(match (at, param, meta, header) {
-            (Some(at), ..) => match epoch {
-                Some(epoch) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch, round })),
-                None if format.is_some() || time_zone.is_some() => {
+            (Some(at), ..) => match (expr, epoch) {
+                (Some(expr), _) => {
+                    Column::Computed(Box::new(ComputedColumn { at, expr, with, sql_type, epoch, round }))
+                }
+                (_, Some(epoch)) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch, round })),
+                _ if format.is_some() || time_zone.is_some() => {
                     Column::Format(Box::new(FormatColumn { at, time_at, sql_type, format, time_zone, round }))
                 }
-                None => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands, round }),
+                _ => Column::Typed(TypedColumn { at, sql_type, date_order, decimal, thousands, round }),
             },
             (_, Some(param), ..) => Column::Param(ParamColumn { param, sql_type }),
             (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, at: in_key, level, base64, sql_type, round }),

@@ -1,17 +1,15 @@
 //! The `mongodb` sink.
 
-use std::collections::BTreeMap;
-
 use indexmap::IndexMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Conflicts, Database, ListedCollection, OnConflict, Sink, SinkCapabilities, SinkSettings, Table, TableRoute,
-    table::FENCE_ROW_REASON,
+    routes::RouteSelection, table::FENCE_ROW_REASON,
 };
 use crate::{
-    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, Values, is_default},
+    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
 };
 
@@ -135,8 +133,9 @@ impl SinkSettings for MongoDbSink {
         Some(&mut self.collections.get_mut(index)?.fields)
     }
 
-    fn routed_conditions_mut(&mut self, index: usize) -> Option<&mut BTreeMap<String, Values>> {
-        Some(&mut self.collections.get_mut(index)?.only)
+    fn routed_selection_mut(&mut self, index: usize) -> Option<RouteSelection<'_>> {
+        let entry = self.collections.get_mut(index)?;
+        Some((&mut entry.each, &mut entry.only))
     }
 
     fn conflicts(&self) -> Conflicts<'_> {

@@ -1,17 +1,16 @@
 //! The `postgres` sink.
 
-use std::collections::BTreeMap;
-
 use indexmap::IndexMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Conflicts, Database, ListedTable, OnConflict, Sink, SinkCapabilities, SinkSettings, Table, TableRoute,
+    routes::RouteSelection,
     table::{FENCE_ROW_REASON, TableNaming},
 };
 use crate::{
-    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, Values, is_default},
+    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
 };
 
@@ -147,8 +146,9 @@ impl SinkSettings for Postgres {
         Some(&mut self.tables.get_mut(index)?.columns)
     }
 
-    fn routed_conditions_mut(&mut self, index: usize) -> Option<&mut BTreeMap<String, Values>> {
-        Some(&mut self.tables.get_mut(index)?.only)
+    fn routed_selection_mut(&mut self, index: usize) -> Option<RouteSelection<'_>> {
+        let entry = self.tables.get_mut(index)?;
+        Some((&mut entry.each, &mut entry.only))
     }
 
     fn conflicts(&self) -> Conflicts<'_> {

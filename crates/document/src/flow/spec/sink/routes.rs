@@ -42,6 +42,9 @@ pub struct RowColumn<'s> {
     pub empty_as_null: bool,
 }
 
+/// The `each` and the `where` of an entry in a sink's `tables`.
+pub type RouteSelection<'s> = (&'s mut Option<Each>, &'s mut BTreeMap<String, Values>);
+
 impl RowColumn<'_> {
     /// Returns a name that is unique in the flow: `table.column` if the sink has routes, and otherwise the column's name.
     pub fn label(self) -> String {
@@ -191,6 +194,18 @@ impl Document {
     /// True if a record can be filtered out, either by the codec or because it matches none of the sink's tables.
     pub fn filters_records(&self) -> bool {
         self.codec.filters() || self.sink.has_routes() && self.sink.routes().all(|route| !route.conditions.is_empty())
+    }
+}
+
+impl Sink {
+    /// Returns the index of each column from which the time at `pointer` of a record can be read, with that column.
+    pub fn columns_with_time<'s>(&'s self, pointer: &'s str) -> impl Iterator<Item = (usize, RowColumn<'s>)> {
+        self.columns().enumerate().filter(move |(_, it)| {
+            let has_other_records =
+                self.routes().any(|route| route.each.is_some() && it.table == Some(route.table.name));
+            let is_other_value = it.column.computed().is_some() && !it.column.is_time();
+            it.column.pointer() == Some(pointer) && !has_other_records && !is_other_value
+        })
     }
 }
 

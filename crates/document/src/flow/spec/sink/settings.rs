@@ -1,14 +1,14 @@
 //! The interface through which a sink describes itself to the rest of Tenure.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::{Conflicts, Database, OnConflict, Sink, Table, TableRoute};
+use super::{Conflicts, Database, OnConflict, Sink, Table, TableRoute, routes::RouteSelection};
 use crate::{
     flow::{
         reason::Code,
-        spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span, Values},
+        spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
     },
     sharing::Shared,
 };
@@ -78,8 +78,8 @@ pub trait SinkSettings {
         None
     }
 
-    /// Returns the conditions of [`SinkSettings::route`] for modification.
-    fn routed_conditions_mut(&mut self, _index: usize) -> Option<&mut BTreeMap<String, Values>> {
+    /// Returns the `each` and the conditions of [`SinkSettings::route`] for modification.
+    fn routed_selection_mut(&mut self, _index: usize) -> Option<RouteSelection<'_>> {
         None
     }
 
