@@ -1,7 +1,13 @@
-//! Computed columns.
+//! Computed columns, and the `redact` setting.
 
+use std::sync::LazyLock;
+
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use tenure_codec::{decoder::Decoder, record::Batch};
+use tenure_codec::{
+    decoder::{Decoder, FrameSplitter},
+    record::Batch,
+};
 use tenure_document::{
     flow::{Document, Spec},
     text::is_unprintable,
@@ -39,4 +45,33 @@ pub(crate) fn expression_seeds() -> Vec<Vec<u8>> {
     ]
     .map(Vec::from)
     .into()
+}
+
+/// The input is a feed. Each intact frame is JSON, in which no object has the removed field.
+pub(crate) fn redaction(mut data: &[u8]) {
+    static SPEC: LazyLock<Spec> = LazyLock::new(|| {
+        let redact = json!({ "remove": ["/e", "^/*/1"], "hash": ["/u/*/h"], "key": { "env": "K" } });
+        spec(&json!({ "redact": redact }), &json!("")).expect("a valid flow")
+    });
+    let mut splitter = FrameSplitter::new(&SPEC);
+    splitter.hash_with("key");
+    while let Some(frame) = splitter.next(&mut data) {
+        if frame.defect.is_none() {
+            serde_json::from_slice::<IgnoredAny>(&frame.bytes).expect("JSON");
+            assert!(!serde_json::from_slice(&frame.bytes).is_ok_and(|json| has_removed_field(&json)));
+        }
+    }
+    splitter.cut_off();
+}
+
+fn has_removed_field(json: &Value) -> bool {
+    match json {
+        Value::Array(items) => items.iter().any(has_removed_field),
+        Value::Object(members) => members.contains_key("e") || members.values().any(has_removed_field),
+        _ => false,
+    }
+}
+
+pub(crate) fn redaction_seeds() -> Vec<Vec<u8>> {
+    vec![br#"{"e":1,"a":[[0,{"\u0065":"x"}]],"u":{"7":{"h":[1.5,"a",null]}},"p":"{\"e\":true}"}"#.iter().chain(b"\n[{").copied().collect()]
 }

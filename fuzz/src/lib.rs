@@ -86,6 +86,7 @@ targets! {
     "any calls of the HTTP API": api::api_calls, call_seeds;
     "the body of a bulk apply, in any pieces": api::api_bulk, bulk_seeds;
     "the expression of a column, and its value": expressions::expression, expression_seeds;
+    "a feed with fields to redact": expressions::redaction, redaction_seeds;
     "a peer connection's bytes": wire::peer_frames, frame_seeds;
     "a peer's first frame": wire::peer_hello, hello_seeds;
     "a peer's later frames, of any kind": wire::peer_message, message_seeds;

@@ -29,7 +29,7 @@ const CODEC_PREFIXES: &[&str] = &[
     "the value of the message's ",
     "unsupported JSON",
 ];
-const SOURCE_PREFIXES: &[&str] = &["cannot decompress", "part of a quoted CSV value"];
+const SOURCE_PREFIXES: &[&str] = &["cannot decompress", "cannot redact ", "part of a quoted CSV value"];
 const CUT_OFF_PREFIX: &str = "the connection ended in the middle of this record";
 const LOSS_PREFIX: &str = "gap: ";
 /// The starts of the errors of the stages that are not in [`RejectionStage::WAITING`].

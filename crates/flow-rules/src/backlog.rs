@@ -75,9 +75,15 @@ pub fn keeps_connection(old: &Document, new: &Document) -> bool {
         };
         (discriminant(codec), codec.max_message(), codec.max_record(), codec.each().is_some(), csv)
     };
+    let prefix = |codec: &Codec| match codec {
+        Codec::Ndjson(json) if json.redact.is_some() => json.prefix.clone(),
+        _ => None,
+    };
     has_backlog(new)
         && is_live(old) == is_live(new)
         && (&old.params, &old.source, stops_on_lease_loss(old)) == (&new.params, &new.source, stops_on_lease_loss(new))
         && (splitting(a), a.framing(), a.charset()) == (splitting(b), b.framing(), b.charset())
         && a.binary_format() == b.binary_format()
+        // A reader that redacts also depends on the codec's `prefix`.
+        && (a.redaction(), prefix(a)) == (b.redaction(), prefix(b))
 }

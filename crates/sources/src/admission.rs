@@ -42,6 +42,8 @@ pub(crate) fn admit(
 ) -> Result<(), BodyRejection> {
     let (mut decoder, mut batch, mut rejected) = (Decoder::new(spec, None), Batch::default(), 0);
     decoder.splitter.convert_with(converter);
+    // Only the size of the hashes matters here.
+    decoder.splitter.hash_with("");
     // Columns with headers or the time of arrival count towards the size of the rows. All times have the same length.
     decoder.frames.arrive(Arrival { unix_micros: 1, metadata: Some(headers) });
     let mut check = |batch: &mut Batch, line: usize| {

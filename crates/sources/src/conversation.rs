@@ -13,7 +13,10 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_codec::{decoder::ConditionMatcher, record::Position};
+use tenure_codec::{
+    decoder::{ConditionMatcher, FieldRedactor},
+    record::Position,
+};
 use tenure_document::flow::{
     Reason,
     reason::Code,
@@ -232,16 +235,18 @@ struct EarlyMessage {
 
 impl EarlyMessage {
     /// Returns the start of the message for an error message, or the reason why it could not be read.
-    fn quote(&self) -> String {
+    fn quote(&self, redactor: Option<&FieldRedactor>) -> String {
         if let End::Undecodable(error) = self.end {
             return error.to_string();
         }
-        quote(self.text.as_deref().unwrap_or(&self.bytes))
+        quote(self.text.as_deref().unwrap_or(&self.bytes), redactor)
     }
 }
 
 /// Returns the start of a message, for an error message.
-fn quote(text: &[u8]) -> String {
+fn quote(text: &[u8], redactor: Option<&FieldRedactor>) -> String {
+    let redacted = redactor.map(|redactor| redactor.quotable(text));
+    let text = redacted.as_deref().unwrap_or(text);
     String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_BYTES)]).trim().to_owned()
 }
 
@@ -293,7 +298,7 @@ impl<L: DuplexSource> Conversation<L> {
             let last =
                 self.early.iter().skip(from).rfind(|message| !message.bytes.trim_ascii().is_empty()).map_or_else(
                     || "received nothing".to_owned(),
-                    |message| format!("last message received: {}", message.quote()),
+                    |message| format!("last message received: {}", message.quote(self.replies.redactor.as_deref())),
                 );
             return Err(Reason::new(error.code, format!("{}; the flow was waiting for {test}; {last}", error.detail)));
         }

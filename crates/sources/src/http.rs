@@ -244,6 +244,7 @@ impl<'d> Get<'d> {
             location: header(LOCATION).filter(|_| may_quote),
         };
         rejection.apply_backoff(call, &self.document.id);
+        let may_quote = may_quote && self.document.codec.redaction().is_none();
         let quote = if may_quote { error_body::start(&head.headers, body).await } else { Vec::new() };
         // The response may be the proxy's own.
         let route = self.proxy.as_ref().map(|proxy| format!(" (through {proxy})")).unwrap_or_default();

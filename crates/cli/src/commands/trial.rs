@@ -40,7 +40,7 @@ use tenure_node::documents::LoadedDocuments;
 use tenure_pipeline::{
     pipeline,
     pipeline::{Parts, memory::MemoryBudget},
-    source::Opener,
+    source::{Opener, SourceSecrets},
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_system::bounded;
@@ -162,7 +162,10 @@ impl Trial {
             source.check_position(position, None).map_err(Failure::Usage)?;
         }
         match (&self.body, source.capabilities().is_pushed) {
-            (Some(path), true) => return Ok(Arc::new(RequestBody(read_body(path)?.into()))),
+            (Some(path), true) => {
+                let secrets = SourceSecrets::of_codec(spec).map_err(|reason| Failure::Usage(reason.detail))?;
+                return Ok(Arc::new(RequestBody(read_body(path)?.into(), secrets)));
+            }
             (None, true) => {
                 return usage(format!(
                     "{id} has an ingest source, so there is no upstream to connect to; put sample records in a file, \

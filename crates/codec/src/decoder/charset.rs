@@ -50,6 +50,14 @@ impl Charset {
         }
     }
 
+    /// Returns bytes that [`Charset::decode`] reads as `text`.
+    pub(super) fn encode(self, text: String) -> Vec<u8> {
+        match self.own.filter(|charset| !charset.is_single_byte()) {
+            Some(charset) => charset.encode(&text).0.into_owned(),
+            None => text.into_bytes(),
+        }
+    }
+
     fn decode_legacy(self, bytes: &[u8]) -> Result<Cow<'_, str>, String> {
         let decode = |charset: &'static Encoding| charset.decode_without_bom_handling_and_without_replacement(bytes);
         match (std::str::from_utf8(bytes), self.own) {

@@ -13,6 +13,7 @@ use super::{
     framing::{Framer, Line},
     ndjson,
     plan::Plan,
+    redaction::FieldRedactor,
 };
 use crate::conversion::Converter;
 
@@ -25,7 +26,7 @@ const PART_OF_QUOTED_VALUE: &str = "part of a quoted CSV value that is not close
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame<'a> {
     /// The bytes that the upstream sent, without a terminator or a length prefix. A binary message has been converted to
-    /// text.
+    /// text, and the codec's `redact` has been applied.
     pub bytes: Cow<'a, [u8]>,
     /// Why the frame must be rejected, if that is already known.
     pub defect: Option<FrameDefect>,
@@ -62,6 +63,7 @@ pub struct FrameSplitter {
     is_utf16: bool,
     /// Whether a message without bytes is a record. That is how Protobuf encodes a record with only default values.
     reads_empty_messages: bool,
+    redactor: Option<Box<FieldRedactor>>,
 }
 
 impl FrameSplitter {
@@ -73,7 +75,16 @@ impl FrameSplitter {
         let reads_empty_messages = matches!(&spec.codec, Codec::Ndjson(json) if json.framing.is_none())
             && spec.codec.descriptors().is_some()
             && !spec.source.capabilities().reads_bodies;
-        FrameSplitter { framer, plan, charset: None, is_at_start: true, is_utf16: false, reads_empty_messages }
+        let redactor = FieldRedactor::of(&spec.codec);
+        FrameSplitter {
+            framer,
+            plan,
+            charset: None,
+            is_at_start: true,
+            is_utf16: false,
+            reads_empty_messages,
+            redactor,
+        }
     }
 
     /// Starts a new connection or response. `charset` is the encoding that the source declared for it.
@@ -86,6 +97,24 @@ impl FrameSplitter {
     pub fn convert_with(&mut self, converter: Option<Arc<dyn Converter>>) {
         if let Framer::Frames(frames) = &mut self.framer {
             frames.converter = converter;
+        }
+    }
+
+    /// Sets the value of the secret in the codec's `redact.key`.
+    pub fn hash_with(&mut self, key: &str) {
+        self.redactor.iter_mut().for_each(|redactor| redactor.set_key(key));
+    }
+
+    /// Returns the frame for a message that its source could not deliver intact.
+    pub fn defective<'a>(&self, bytes: Cow<'a, [u8]>, defect: FrameDefect) -> Frame<'a> {
+        self.redacted(Frame { bytes, defect: Some(defect) })
+    }
+
+    #[inline]
+    fn redacted<'a>(&self, frame: Frame<'a>) -> Frame<'a> {
+        match &self.redactor {
+            None => frame,
+            Some(redactor) => redactor.frame(frame, self.charset),
         }
     }
 
@@ -176,7 +205,7 @@ impl FrameSplitter {
             Line::Complete(start) if ndjson::trimmed(&start).is_empty() && !is_announced && !self.converts(&start) => {
                 None
             }
-            Line::Complete(bytes) => Some(Frame { bytes, defect: Some(FrameDefect::CutOff) }),
+            Line::Complete(bytes) => Some(self.defective(bytes, FrameDefect::CutOff)),
             defective @ (Line::Long { .. } | Line::Fragment(_)) => self.frame(defective),
         }
     }
@@ -186,9 +215,9 @@ impl FrameSplitter {
         self.framer.unfinished()
     }
 
-    /// Returns the buffered start of the incomplete frame.
+    /// Returns the buffered start of the incomplete frame for an error message, unless the codec has `redact`.
     pub fn head(&self) -> &[u8] {
-        self.framer.head()
+        if self.redactor.is_some() { &[] } else { self.framer.head() }
     }
 
     fn is_complete_json(&self, bytes: &[u8]) -> bool {
@@ -209,25 +238,22 @@ impl FrameSplitter {
                 content if content.len() < line.len() => Cow::Owned(content.to_vec()),
                 _ => Cow::Owned(line),
             },
-            Line::Long { head, length } => {
-                return Some(Frame { bytes: head.into(), defect: Some(FrameDefect::Long(length)) });
-            }
+            Line::Long { head, length } => return Some(self.defective(head.into(), FrameDefect::Long(length))),
             Line::Fragment(text) if text.trim_ascii().is_empty() => return None,
             Line::Fragment(text) => {
-                let defect = Some(FrameDefect::Undecodable(PART_OF_QUOTED_VALUE.into()));
-                return Some(Frame { bytes: text.into(), defect });
+                return Some(self.defective(text.into(), FrameDefect::Undecodable(PART_OF_QUOTED_VALUE.into())));
             }
         };
-        Some(Frame { bytes, defect: self.is_utf16.then_some(FrameDefect::Utf16) })
+        Some(self.redacted(Frame { bytes, defect: self.is_utf16.then_some(FrameDefect::Utf16) }))
     }
 
     fn converted<'a>(&self, message: Cow<'a, [u8]>) -> Option<Frame<'a>> {
         let converter = self.converter()?;
         match converter.convert(&message, self.charset) {
-            Ok(text) => Some(Frame { bytes: text.into_bytes().into(), defect: None }),
+            Ok(text) => Some(self.redacted(Frame { bytes: text.into_bytes().into(), defect: None })),
             // A blank line between XML documents is not a record.
             Err(_) if message.is_empty() || converter.is_text() && message.trim_ascii().is_empty() => None,
-            Err(error) => Some(Frame { bytes: message, defect: Some(FrameDefect::Unconverted(error.into())) }),
+            Err(error) => Some(self.defective(message, FrameDefect::Unconverted(error.into()))),
         }
     }
 

@@ -4,7 +4,7 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use super::TemplatePiece;
-use crate::flow::spec::{HasSecrets, Sealed, Secret, Sink, Source, Value};
+use crate::flow::spec::{Codec, HasSecrets, Sealed, Secret, Sink, Source, Value};
 
 /// The paths within a parameter that can hold a secret. Sources and sinks list their own.
 const PARAM_SECRETS: [&[&str]; 4] = [&[], &["oauth2", "client_id"], &["oauth2", "client_secret"], &["hmac", "key"]];
@@ -76,7 +76,7 @@ impl HasSecrets for TemplateValue {
             self.change_at(&[&["params", "*"], path].concat(), change);
         }
         self.change_at(&["source", "login", "*", "request", "headers", "*"], change);
-        for (section, connectors) in [("source", Source::ALL), ("sink", Sink::ALL)] {
+        for (section, connectors) in [("source", Source::ALL), ("codec", Codec::ALL), ("sink", Sink::ALL)] {
             for (key, path) in connectors.iter().flat_map(|info| info.secret_fields.iter().map(|path| (info.key, path)))
             {
                 self.change_at(&[section, key].into_iter().chain(path.split('.')).collect::<Vec<_>>(), change);

@@ -17,7 +17,7 @@ use tenure_codec::{
 use tenure_document::flow::{
     Document, Reason, Spec,
     reason::Code,
-    spec::{ProxyUrl, REFRESH_URL_PARAM, Secret, Text},
+    spec::{ProxyUrl, REDACTION_KEY, REFRESH_URL_PARAM, Secret, Text},
 };
 use tenure_net::proxy::Proxy;
 use tenure_system::{percent, secret};
@@ -91,6 +91,23 @@ impl SourceSecrets {
         let is_new = self.0.iter().all(|known| known.value != value);
         let added = is_new.then(|| Known { name: name.to_owned(), place: None, value: value.to_owned() });
         SourceSecrets(self.0.iter().cloned().chain(added).collect())
+    }
+
+    /// Returns the value of the codec's `redact.key`.
+    pub fn redaction_key(&self) -> Option<&str> {
+        // A parameter could have the same name, but the codec's secret comes after those of the parameters.
+        self.0.iter().rfind(|known| known.name == REDACTION_KEY && known.place.is_some()).map(|known| &*known.value)
+    }
+
+    /// Resolves only the codec's `redact.key`.
+    ///
+    /// # Errors
+    /// Fails if the secret is not set or cannot be read.
+    pub fn of_codec(spec: &Spec) -> Result<SourceSecrets, Reason> {
+        let known = |place: &Secret| {
+            Ok(Known { name: REDACTION_KEY.to_owned(), value: secret::resolve(place)?, place: Some(place.clone()) })
+        };
+        spec.codec.redaction_key().into_iter().map(known).collect::<Result<_, _>>().map(SourceSecrets)
     }
 
     /// Iterates over the name and the value of each secret.

@@ -3,7 +3,10 @@
 use std::{collections::VecDeque, task::Waker};
 
 use serde_json::value::RawValue;
-use tenure_codec::{decoder::ConditionMatcher, list::at_pointer};
+use tenure_codec::{
+    decoder::{ConditionMatcher, FieldRedactor},
+    list::at_pointer,
+};
 use tenure_document::flow::{
     Reason,
     reason::Code,
@@ -21,6 +24,8 @@ pub(super) struct Rules {
     all: Vec<Rule>,
     /// The code for `then: reconnect`. A finite feed that is interrupted in this way has not ended normally.
     reconnect_code: Code,
+    /// Applied to the messages that errors quote.
+    pub(super) redactor: Option<Box<FieldRedactor>>,
 }
 
 struct Rule {
@@ -51,7 +56,7 @@ impl Rules {
             then: rule.then,
         });
         let reconnect_code = if document.source.finite { Code::SourceFailed } else { Code::SourceClosed };
-        Rules { all: all.collect(), reconnect_code }
+        Rules { all: all.collect(), reconnect_code, redactor: FieldRedactor::of(&document.codec) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -67,7 +72,8 @@ impl Rules {
             };
             let reply = match then {
                 AnswerAction::Reconnect => {
-                    let detail = format!("reconnecting because the upstream sent {}", quote(request.text.as_bytes()));
+                    let message = quote(request.text.as_bytes(), self.redactor.as_deref());
+                    let detail = format!("reconnecting because the upstream sent {message}");
                     Some(Err(Reason::new(self.reconnect_code, detail).announced()))
                 }
                 AnswerAction::Discard | AnswerAction::Store => template.as_deref().map(|template| {

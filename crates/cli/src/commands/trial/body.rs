@@ -9,16 +9,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
 use tenure_document::flow::{Reason, Spec, reason::Code};
-use tenure_pipeline::source::{Chunk, End, Opener, Source, with_converter};
+use tenure_pipeline::source::{Chunk, End, Opener, Source, SourceSecrets, with_converter};
 use tenure_sources::{exec::ExecList, opener::Sources};
 
 #[derive(Clone)]
-pub(super) struct RequestBody(pub(super) Bytes);
+pub(super) struct RequestBody(pub(super) Bytes, pub(super) SourceSecrets);
 
 impl Opener for RequestBody {
     fn open(&self, spec: &Arc<Spec>, _: Option<&Position>) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         let (body, converter) = (self.clone(), Sources::new(ExecList::default()).converter(spec, Vec::new()));
-        Box::pin(async move { Ok(with_converter(Box::new(body), converter.await?)) })
+        let secrets = self.1.clone();
+        Box::pin(async move { Ok(with_converter(secrets.guard(Box::new(body)), converter.await?)) })
     }
 }
 

@@ -44,12 +44,12 @@ impl Opener for RecordingOpener {
         Box::pin(async move {
             let mut source = opening.await?;
             recorder.recording().was_open = true;
-            let converter = source.converter();
+            let (converter, secrets) = (source.converter(), source.secrets().unwrap_or_default());
             let recording: Box<dyn Source> = match source.messages() {
                 Some(_) => Box::new(RecordingMessages::new(source, recorder)),
                 None => Box::new(RecordingSource { source, recorder, pieces: VecDeque::new(), end: None }),
             };
-            Ok(with_converter(recording, converter))
+            Ok(with_converter(secrets.guard(recording), converter))
         })
     }
 }
@@ -126,10 +126,6 @@ impl Source for RecordingSource {
 
     fn charset(&self) -> Option<&'static SourceCharset> {
         self.source.charset()
-    }
-
-    fn secrets(&self) -> Option<SourceSecrets> {
-        self.source.secrets()
     }
 }
 

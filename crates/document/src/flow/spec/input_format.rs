@@ -36,7 +36,12 @@ impl InputFormat {
         };
         let routes = sink.routes().map(|route| input(route.table, route.conditions.clone(), route.each.cloned()));
         let tables = sink.table().map(|table| input(table, BTreeMap::new(), None)).into_iter().chain(routes).collect();
-        InputFormat { codec: codec.clone(), tables }
+        let mut codec = Codec::clone(codec);
+        // The messages are already redacted, and the setting has a secret.
+        if let Codec::Ndjson(json) = &mut codec {
+            json.redact = None;
+        }
+        InputFormat { codec, tables }
     }
 
     /// Makes `document` read this format. Its tables and the names of their columns remain.

@@ -12,7 +12,7 @@ use serde::{
     de::{MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use super::{Document, HttpSink, Sink, SinkSettings};
+use super::{Document, HttpSink, REDACTION_KEY, Sink, SinkSettings};
 use crate::sharing::Shared;
 
 /// The text that API responses show in place of a secret.
@@ -100,12 +100,13 @@ pub trait HasSecrets: Clone {
 }
 
 impl Document {
-    /// Returns the secrets of the parameters and of the source, each with the name that replaces it in messages.
+    /// Returns the secrets of the parameters, the source and the codec, each with the name that replaces it in messages.
     pub fn source_secrets(&self) -> Vec<(String, Secret)> {
         let mut found = Vec::new();
         let mut add = |name: &str, secret: &mut Secret| found.push((name.to_owned(), secret.clone()));
         self.params.iter().for_each(|(name, param)| param.clone().visit_secrets(name, &mut add));
         self.source.clone().visit_secrets(&mut add);
+        found.extend(self.codec.redaction_key().map(|key| (REDACTION_KEY.to_owned(), key.clone())));
         found
     }
 }
@@ -123,6 +124,10 @@ impl HasSecrets for Document {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         self.params.iter_mut().for_each(|(name, param)| param.visit_secrets(name, &mut |_, secret| change(secret)));
         self.source.visit_secrets(&mut |_, secret| change(secret));
+        // Mutable access would copy a codec that flows share.
+        if self.codec.redaction_key().is_some() {
+            self.codec.redaction_key_mut().into_iter().for_each(&mut *change);
+        }
         self.sink.change_secrets(change);
     }
 }

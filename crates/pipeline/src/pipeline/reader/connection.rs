@@ -22,7 +22,7 @@ use tenure_flow_rules::{attempts::Attempts, vitals::quiet_reconnect};
 
 use crate::{
     entries::FeedEntry,
-    source::{Chunk, End, Ending, Opener, Source},
+    source::{Chunk, End, Ending, Opener, Source, SourceSecrets},
     world::World,
 };
 
@@ -133,6 +133,9 @@ impl Connection {
         let charset = source.charset();
         self.splitter.reconnect(charset);
         self.splitter.convert_with(source.converter());
+        if let Some(key) = source.secrets().as_ref().and_then(SourceSecrets::redaction_key) {
+            self.splitter.hash_with(key);
+        }
         (self.source, self.step) = (Some(source), Step::Reading);
         FeedEntry::Opened(charset)
     }
@@ -197,7 +200,7 @@ pub(super) fn split(
     Chunk { mut bytes, end }: Chunk<'_>,
     mut take: impl FnMut(FeedEntry<'_>),
 ) {
-    let defective = |defect| Some(Frame { bytes: bytes.into(), defect: Some(defect) });
+    let defective = |defect| Some(splitter.defective(bytes.into(), defect));
     let single = match end {
         End::Position => return take(FeedEntry::Position(bytes)),
         End::Oversized(length) => defective(FrameDefect::Oversized(length)),

@@ -221,6 +221,7 @@ impl Writer {
     pub(in crate::pipeline) fn filter_message(&mut self, bytes: &[u8], parts: &Parts) {
         if parts.gauge.wants_raw() {
             let redactor = self.intake.viewer_redactor();
+            let bytes = if parts.spec.codec.redaction().is_some() { &[] } else { bytes };
             report_raw(&[RawRecord::new(bytes, RecordOutcome::Filtered)], 0, redactor.as_ref(), parts);
         }
         self.count(Decoded { filtered: 1, ..Decoded::default() }, parts);

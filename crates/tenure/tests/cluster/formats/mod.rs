@@ -6,6 +6,7 @@ mod binary;
 mod embedded_node;
 mod logins;
 mod paging;
+mod redaction;
 mod text_codecs;
 mod times;
 mod wire;

@@ -10,6 +10,7 @@ mod lines;
 mod ndjson;
 mod pattern;
 mod position;
+mod redaction;
 mod regex;
 mod settings;
 
@@ -25,6 +26,7 @@ pub use self::{
     ndjson::{MAX_PARSE_JSON_POINTERS, Ndjson},
     pattern::{PatternClass, PatternError, PatternParts},
     position::{OrderedPosition, Position, PositionOrder, envelope_pointer},
+    redaction::{REDACTION_KEY, Redaction},
     regex::RegexCodec,
     settings::{CodecCapabilities, CodecSettings, RecordForm},
 };

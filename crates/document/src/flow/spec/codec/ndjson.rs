@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     BinaryFormat, CodecCapabilities, CodecSettings, Each, PatternSummary, Place, Position, RecordForm, RecordFraming,
+    Redaction,
 };
 use crate::{
     flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
@@ -66,6 +67,9 @@ pub struct Ndjson {
     /// the cargo feature `decode`. Default: the feed sends JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decode: Option<Box<BinaryFormat>>,
+    /// Removes or hashes fields before a message is stored anywhere. Default: messages are kept as they arrive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redact: Option<Box<Redaction>>,
 }
 
 impl Ndjson {
@@ -78,14 +82,16 @@ impl Ndjson {
             ("codec.ndjson.each with sink.**.~{index}", Release(0, 5, 0)),
             ("codec.ndjson.each with codec.ndjson.where.**.~{index}", Release(0, 5, 0)),
             ("sink.*.*.[].each", Release(0, 5, 0)),
+            ("codec.ndjson.redact", Release(0, 5, 0)),
         ],
-        secret_fields: &[],
+        secret_fields: &["redact.key"],
         row_fields: &[
             ("position.order", RowField::Plain("increasing")),
             ("charset", RowField::Plain("utf-8")),
             ("framing.length_prefix.order", RowField::Plain("big")),
             // A row cannot choose the file with the descriptors.
             ("decode.protobuf.message", RowField::TEXT),
+            ("redact.key.value", RowField::Secret),
             ("each.**", RowField::TEXT),
             ("framing.**", RowField::TEXT),
             ("max_line.**", RowField::TEXT),
@@ -118,6 +124,7 @@ impl CodecSettings for Ndjson {
             problems.add("codec.ndjson.prefix", error.to_string());
         }
         self.decode.iter().for_each(|format| format.check(document, problems));
+        self.redact.iter().for_each(|redaction| redaction.check(document, problems));
     }
 
     fn other_filter(&self) -> Option<&'static str> {

@@ -56,7 +56,13 @@ impl<'s> TableRoute<'s> {
     /// Returns the codec that selects the table's records from a message, if the table has its own `each`.
     pub fn codec(self, outer: &Codec) -> Option<Codec> {
         let nested = outer.nested(self.each?)?;
-        Some(Codec::Ndjson(Ndjson { position: None, only: self.conditions.clone(), parse_json: [].into(), ..nested }))
+        Some(Codec::Ndjson(Ndjson {
+            position: None,
+            only: self.conditions.clone(),
+            parse_json: [].into(),
+            redact: None,
+            ..nested
+        }))
     }
 
     /// Iterates over the table's columns, of which there is at least one.
