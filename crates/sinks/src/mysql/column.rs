@@ -15,6 +15,8 @@ pub(super) struct StoredColumn {
     pub(super) is_auto_increment: bool,
     /// Whether the server makes up a value if a row has none, by `AUTO_INCREMENT` or by a default that is not constant.
     pub(super) is_generated: bool,
+    /// Whether the column has a default other than NULL.
+    pub(super) has_default: bool,
     /// Whether the server rejects NULL in this column.
     pub(super) is_required: bool,
     /// Whether the server may store the next ID or the current time in place of NULL.
@@ -44,7 +46,8 @@ impl StoredColumn {
         // MySQL marks a default that is an expression, whereas MariaDB only shows it, as in `uuid()`.
         let is_generated = is_auto_increment || extra.contains("DEFAULT_GENERATED") || default.contains('(');
         let is_required = nullable == "NO" && !replaces_null;
-        StoredColumn { name, kind, is_auto_increment, is_generated, is_required, replaces_null }
+        let has_default = row.text(5).is_some();
+        StoredColumn { name, kind, is_auto_increment, is_generated, has_default, is_required, replaces_null }
     }
 
     /// Appends `cell` as a value, or returns why the column cannot store it unchanged.

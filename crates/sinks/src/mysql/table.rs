@@ -290,7 +290,10 @@ impl Shape {
         self.wanted.required.check_cells(|cell| self.is_null(layout, row, cell))?;
         out.clear();
         for column in 0..self.columns.len() {
-            if self.keeps(layout, row, column) && layout.columns[column].is_required {
+            let is_absent = self.keeps(layout, row, column);
+            if is_absent && layout.columns[column].has_default {
+                out.push_str("DEFAULT");
+            } else if is_absent && layout.columns[column].is_required {
                 out.push_str(&self.stored_value(layout, row, column)?);
             } else {
                 self.encode_cell(layout, row, column, out)?;

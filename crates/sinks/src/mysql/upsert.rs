@@ -70,7 +70,7 @@ impl Shape {
     /// True if two consecutive rows can be in one statement. A row that reads the stored row needs its own.
     pub(super) fn may_combine(&self, layout: &Layout, a: Row<'_>, b: Row<'_>) -> bool {
         let is_alike = |cell: usize| match (self.keeps(layout, a, cell), self.keeps(layout, b, cell)) {
-            (true, true) => !layout.columns[cell].is_required,
+            (true, true) => layout.columns[cell].has_default || !layout.columns[cell].is_required,
             (one, other) => one == other,
         };
         self.wanted.newer_by.is_none() && (!self.wanted.merges() || (0..self.columns.len()).all(is_alike))

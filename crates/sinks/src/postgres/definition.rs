@@ -88,6 +88,8 @@ pub(super) struct Column {
     pub(super) is_domain: bool,
     /// The name of the column's collation, if different texts can be equal in it.
     pub(super) loose_collation: Option<String>,
+    /// The expression for the default of the column or its domain, unless the role lacks a privilege for it.
+    pub(super) default: Option<String>,
 }
 
 impl Column {

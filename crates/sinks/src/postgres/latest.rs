@@ -8,6 +8,8 @@
 //! 4. It updates the stored rows, and inserts the others. An upsert alone would not do, because the server checks
 //!    `NOT NULL` before it looks for a conflict, and because its update cannot tell a missing field from NULL.
 //!
+//! An `INSERT` with a query cannot use the keyword `DEFAULT`, so the statement contains the expressions of the defaults.
+//!
 //! The parameters are one text array for each column, and one with a digit for each column, which is 1 if the value is
 //! present. The result has the number of each dropped row, counted from 1.
 
@@ -26,6 +28,14 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], unique: &Key) -
     };
     let name = |cell: usize| quoted(&wanted.columns[cell]);
     let cast = |cell: usize| columns[cell].convert(&format!("r.c{cell}"), &columns[cell].cast);
+    let default =
+        |cell: usize| columns[cell].default.as_ref().filter(|_| wanted.table.merges() && !key.contains(&cell));
+    let new_value = |cell: usize| match default(cell) {
+        Some(default) => {
+            format!("CASE WHEN r.has{cell} THEN {} ELSE ({default})::{} END", cast(cell), columns[cell].cast)
+        }
+        None => cast(cell),
+    };
     let exact = |cell: usize| columns[cell].comparable(&format!("r.c{cell}"));
 
     let arrays = list(&all, ", ", &|cell| format!("${}::text[]", cell + 1));
@@ -65,6 +75,11 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], unique: &Key) -
     // in a key that has `NULLS NOT DISTINCT`.
     let is_inserted = list(key, " AND ", &|cell| format!("r.k{cell} IS NOT DISTINCT FROM EXCLUDED.{}", name(cell)));
     let late_changes = list(&others, ", ", &|cell| match wanted.table.merges() {
+        true if default(cell).is_some() => format!(
+            "{0} = CASE WHEN (SELECT bool_or(r.has{cell}) FROM tenure_combined r WHERE {is_inserted}) \
+             THEN EXCLUDED.{0} ELSE t.{0} END",
+            name(cell)
+        ),
         true => format!(
             "{0} = CASE WHEN num_nulls(EXCLUDED.{0}) = 0 OR num_nulls(t.{0}) = 1 THEN EXCLUDED.{0} \
              WHEN (SELECT bool_or(r.has{cell}) FROM tenure_combined r WHERE {is_inserted}) THEN NULL ELSE t.{0} END",
@@ -73,7 +88,7 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], unique: &Key) -
         false => format!("{0} = EXCLUDED.{0}", name(cell)),
     });
     let is_current = newer_by.map(|cell| format!("WHERE (EXCLUDED.{0} < t.{0}) IS NOT TRUE", name(cell)));
-    let (names, values, key_names) = (list(&all, ", ", &name), list(&all, ", ", &cast), list(key, ", ", &name));
+    let (names, values, key_names) = (list(&all, ", ", &name), list(&all, ", ", &new_value), list(key, ", ", &name));
     // `alone` gives a row that cannot conflict a group of its own. The versions are ranked, because not every type has
     // `max`.
     format!(

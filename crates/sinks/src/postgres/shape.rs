@@ -10,11 +10,13 @@ use super::sql::literal;
 /// that quotes the text.
 const CHANGED: &str = "tenure: a table has changed, number ";
 
-/// Returns an SQL expression that describes a table's shape: the names and types of its columns, and the properties
-/// that decide how rows are written. `table` is an SQL expression for the table's name.
+/// Returns an SQL expression that describes a table's shape: the names, types and defaults of its columns, and the
+/// properties that decide how rows are written. `table` is an SQL expression for the table's name.
 pub(super) fn of(table: &str) -> String {
     format!(
-        "(SELECT string_agg(concat_ws(' ', a.attname, a.atttypid, a.atttypmod), ',' ORDER BY a.attnum)
+        "(SELECT string_agg(concat_ws(' ', a.attname, a.atttypid, a.atttypmod, CASE WHEN a.atthasdef THEN
+                     (SELECT d.oid FROM pg_attrdef d WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum) END),
+                 ',' ORDER BY a.attnum)
                  || min(concat_ws(' ', '', c.relpersistence, c.relkind, c.relhasrules, c.relrowsecurity))
             FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid
            WHERE a.attrelid = to_regclass({table}) AND a.attnum > 0 AND NOT a.attisdropped)"

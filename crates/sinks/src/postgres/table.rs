@@ -215,7 +215,8 @@ impl TableInfo {
         // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
         // server has to parse the values of nested domains. Objects that users create have OIDs of 16384 and above.
         // The bits 1, 4 and 64 of `tgtype` mean `FOR EACH ROW`, `INSERT` and `INSTEAD OF`. PostgreSQL 11 has no
-        // column `collisdeterministic`, so it is read through JSON.
+        // columns `collisdeterministic` and `attgenerated`, so they are read through JSON. `pg_get_expr`
+        // would wait for a lock on the table if it were given its OID.
         format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
@@ -231,7 +232,22 @@ impl TableInfo {
                     row_security_active(c.oid) OR c.relkind = 'v'
                     AND NOT EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 69 = 69),
                     t.typtype = 'd', (SELECT format('%s.%I', o.collnamespace::regnamespace, o.collname) FROM pg_collation o
-                        WHERE o.oid = a.attcollation AND o.oid >= 16384 AND to_jsonb(o) -> 'collisdeterministic' = 'false')
+                        WHERE o.oid = a.attcollation AND o.oid >= 16384 AND to_jsonb(o) -> 'collisdeterministic' = 'false'),
+                    coalesce((SELECT x.sql FROM (SELECT pg_get_expr(d.adbin, 0), d.tableoid, d.oid FROM pg_attrdef d
+                                         WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum
+                                           AND coalesce(to_jsonb(a) ->> 'attgenerated', '') = ''
+                                        UNION ALL SELECT pg_get_expr(t.typdefaultbin, 0), t.tableoid, t.oid
+                                         WHERE NOT a.atthasdef AND t.typdefaultbin IS NOT NULL) x(sql, class, id)
+                      WHERE NOT EXISTS (SELECT FROM pg_depend p, pg_identify_object(p.refclassid, p.refobjid, 0) o
+                          WHERE p.classid = x.class AND p.objid = x.id
+                            AND (NOT has_schema_privilege(o.schema::regnamespace, 'USAGE') OR CASE o.type
+                                 WHEN 'function' THEN NOT has_function_privilege(p.refobjid, 'EXECUTE')
+                                 WHEN 'sequence' THEN NOT has_sequence_privilege(p.refobjid, 'USAGE, UPDATE') END))),
+                    (SELECT format('nextval(%s::regclass)', p.objid) FROM pg_depend p
+                      WHERE a.attidentity <> '' AND p.classid = 'pg_class'::regclass AND p.deptype = 'i'
+                        AND p.refclassid = 'pg_class'::regclass AND p.refobjid = c.oid AND p.refobjsubid = a.attnum
+                        AND EXISTS (SELECT FROM pg_sequence s WHERE s.seqrelid = p.objid
+                                       AND has_sequence_privilege(s.seqrelid, 'USAGE'))))
                FROM pg_attribute a
                JOIN pg_class c ON c.oid = a.attrelid
                JOIN pg_type t ON t.oid = a.atttypid
@@ -260,6 +276,7 @@ impl TableInfo {
             has_domain: row.get(14),
             is_domain: row.get(17),
             loose_collation: row.get(18),
+            default: row.get(19),
         };
         let first = rows.first();
         TableInfo {

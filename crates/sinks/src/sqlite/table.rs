@@ -206,16 +206,28 @@ impl Table {
         let mark = |cell: usize| match self.wanted.merges() {
             true => {
                 let (is_absent, kept) = (names.len() + cell + 1, stored(cell, &mut key.iter().copied()));
-                format!("CASE WHEN ?{is_absent} THEN ({kept}) ELSE ?{} END", cell + 1)
+                let default = self.default(db, &self.columns[cell])?.filter(|_| !key.contains(&cell));
+                let new = default.map(|it| format!("WHEN NOT EXISTS ({kept}) THEN ({it})")).unwrap_or_default();
+                Ok(format!("CASE WHEN NOT ?{is_absent} THEN ?{} {new} ELSE ({kept}) END", cell + 1))
             }
-            false => "?".to_owned(),
+            false => Ok("?".to_owned()),
         };
-        let marks = Vec::from_iter((0..names.len()).map(mark)).join(", ");
+        let marks = (0..names.len()).map(mark).collect::<rusqlite::Result<Vec<_>>>()?.join(", ");
         let stored_version = self.wanted.newer_by.map(|cell| (cell, stored(cell, &mut (0..))));
         let insert = format!("INSERT INTO {} ({}) VALUES ({marks}){conflict}", quoted(&self.name), names.join(", "));
         // A statement from the cache would not be checked against the current definition of the table.
         db.prepare(&insert)?;
         Ok(Layout { insert, key, stored_version, affinity, rounded: self.rounded(db)?, has_foreign_keys })
+    }
+
+    /// Returns the expression for a column's default, if it has one.
+    fn default(&self, db: &Connection, column: &str) -> rusqlite::Result<Option<String>> {
+        let mut query =
+            db.prepare_cached("SELECT dflt_value FROM pragma_table_info(?) WHERE name = ? COLLATE NOCASE")?;
+        let default: Option<String> = query.query_row([&*self.name, column], |row| row.get(0)).optional()?.flatten();
+        // SQLite accepts an identifier as a default, and means its text.
+        let as_text = |name: &str| format!("'{}'", name.trim_matches(['"', '`', '[', ']']).replace('\'', "''"));
+        Ok(default.map(|it| if db.prepare(&format!("SELECT ({it})")).is_ok() { it } else { as_text(&it) }))
     }
 
     fn rounded(&self, db: &Connection) -> rusqlite::Result<Vec<(usize, Precision)>> {

@@ -264,3 +264,24 @@ async fn records_with_null_in_a_key_are_all_kept_once_the_index_with_nulls_not_d
     assert_eq!(write(&sink, &g, 2, batch(["c", "d"])).await, committed(2, 0));
     assert_eq!(db.sql("SELECT string_agg(a, '' ORDER BY a) FROM t"), "bcd");
 }
+
+#[tokio::test]
+async fn merge_stores_null_in_place_of_a_default_that_the_role_may_not_use() {
+    let (admin, db) = super::database::with_role("no_defaults");
+    admin.sql(
+        "CREATE SCHEMA hidden; CREATE FUNCTION hidden.one() RETURNS int LANGUAGE sql RETURN 1;
+         CREATE FUNCTION two() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN 2; END';
+         REVOKE EXECUTE ON FUNCTION two FROM PUBLIC; CREATE SEQUENCE numbers; CREATE DOMAIN four AS int DEFAULT 4;
+         CREATE TABLE t (a int PRIMARY KEY, b int DEFAULT hidden.one(), c int DEFAULT two(),
+                         d int DEFAULT nextval('numbers'), e four);
+         GRANT SELECT, INSERT, UPDATE ON t TO no_defaults",
+    );
+    let mut sink = db.sink(json!({ "a": "/a", "b": "/b", "c": "/c", "d": "/d", "e": "/e" }));
+    sink["postgres"]["on_conflict"] = json!("merge");
+    let (sink, g) = first_claim(open(&sinks("a/1"), &spec("f", sink))).await;
+    let mut batch = Batch::default();
+    batch.rows.add(5);
+    batch.rows.set(0, Cell::Number("7"));
+    assert_eq!(write(&sink, &g, 1, batch).await, committed(1, 0));
+    assert_eq!(admin.sql("SELECT t::text FROM t"), "(7,,,,4)");
+}
