@@ -43,13 +43,13 @@ impl Archive for S3Archive {
         limit: usize,
     ) -> BoxFuture<'static, Result<Vec<StoredRejected>, Reason>> {
         let (store, flow) = (Arc::clone(&self.store), flow.clone());
-        Box::pin(async move { page(FileLog { store: &store, flow: &flow }, order, limit).await })
+        Box::pin(async move { page(FileLog::new(&store, &flow), order, limit).await })
     }
 
     fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
         let (store, flow) = (Arc::clone(&self.store), flow.clone());
         Box::pin(async move {
-            let log = FileLog { store: &store, flow: &flow };
+            let log = FileLog::new(&store, &flow);
             let Some(newest) = log.newest().await? else { return Ok(0) };
             let parts = rejected::parts(log, &newest).await?;
             let counted = parts.iter().filter(|part| through.is_none_or(|through| part.token <= through));
@@ -72,7 +72,7 @@ impl Archive for S3Archive {
 
 /// Returns the flow with the number of its records that await a replay, unless that number is 0.
 async fn count_waiting(store: Arc<ObjectStore>, flow: FlowId) -> Result<Option<(FlowId, u64)>, Reason> {
-    let log = FileLog { store: &store, flow: &flow };
+    let log = FileLog::new(&store, &flow);
     let Some(newest) = log.newest().await? else { return Ok(None) };
     let mut count = 0;
     for (age, part) in rejected::parts(log, &newest).await?.into_iter().rev().enumerate() {

@@ -1,7 +1,7 @@
 //! Raises the fence in a flow's state object.
 
 use bytes::Bytes;
-use tenure_document::flow::{Reason, reason::Code};
+use tenure_document::flow::{Reason, reason::Code, spec::FileLayout};
 use tenure_flow_rules::{gap::SinkTime, grant::Grant};
 use tenure_pipeline::sink::ClaimError::{self, Failed, Higher};
 use tenure_sink_rules::files::{Adoption, FileClaim, FileCommit, FileFormat::FenceInState, StagedFile};
@@ -93,7 +93,11 @@ async fn adopt(
     before: &mut Option<FileCommit>,
 ) -> Result<Option<FileCommit>, Reason> {
     let log = flow.log();
-    let mut later = log.last_footer("", state.file).await?;
+    // The flow may have had another layout, but its credentials need not allow that folder.
+    let mut later = match log.with_layout(FileLayout::Hive).last_footer("", state.file).await {
+        Err(reason) if reason.code == Code::SinkRefuses => log.last_footer("", state.file).await?,
+        found => found?,
+    };
     if let Some(last) = &later {
         if state.file == 0 && last.version == FenceInState {
             flow.report_restored_state("its newest file");

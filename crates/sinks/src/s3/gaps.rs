@@ -24,7 +24,7 @@ const CONCURRENT_FLOWS: usize = 24;
 
 impl S3Archive {
     fn gaps_name(&self, flow: &FlowId) -> String {
-        FileLog { store: &self.store, flow }.own("gaps.json")
+        FileLog::new(&self.store, flow).own("gaps.json")
     }
 
     /// Returns all gaps of one flow after the other, each oldest first.

@@ -9,7 +9,7 @@ use tenure_document::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{FilePartition, S3Sink},
+        spec::{FileLayout, FilePartition, S3Sink},
     },
     id::FlowId,
     moment::Moment,
@@ -48,6 +48,7 @@ pub(super) struct FlowFiles {
     pub(super) schema: Schema,
     period: Duration,
     pub(super) partition: Option<FilePartition>,
+    layout: FileLayout,
     /// Absent after a failed write, because the rejected records of that write may be stored under the next revision.
     /// Only a claim may take that revision.
     pub(super) held: tokio::sync::Mutex<Option<HeldState>>,
@@ -74,13 +75,14 @@ impl FlowFiles {
             schema,
             period,
             partition: sink.partition,
+            layout: sink.layout,
             held: Default::default(),
             notices: Mutex::default(),
         }
     }
 
     pub(super) fn log(&self) -> FileLog<'_> {
-        FileLog { store: &self.hub.store, flow: &self.flow }
+        FileLog::new(&self.hub.store, &self.flow).with_layout(self.layout)
     }
 
     /// Makes the next write restore the state object. `found` is the version of an older copy, or `None` if the object

@@ -3,7 +3,11 @@
 use bytes::Bytes;
 use serde::Serialize;
 use tenure_document::{
-    flow::{Reason, reason::Code, spec::FilePartition},
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{FileLayout, FilePartition},
+    },
     id::FlowId,
 };
 use tenure_flow_rules::gap::SinkTime;
@@ -20,10 +24,14 @@ const TAIL_BYTES: usize = 16 * 1024;
 /// Upper bound on the difference between two nodes' clocks. S3 refuses a request whose time is 15 minutes off.
 const MAX_CLOCK_SKEW_MS: SinkTime = 3600 * 1000;
 
+/// Precedes the flow's ID in the name of its folder, with `layout: hive`.
+pub(super) const HIVE_PREFIX: &str = "flow=";
+
 #[derive(Clone, Copy)]
 pub(super) struct FileLog<'l> {
     pub(super) store: &'l ObjectStore,
     pub(super) flow: &'l FlowId,
+    pub(super) layout: FileLayout,
 }
 
 /// A state of version 2, as it is stored.
@@ -35,9 +43,21 @@ struct StoredState<'s> {
     lost_file: &'static str,
 }
 
-impl FileLog<'_> {
-    pub(super) fn name(self, file: u64) -> String {
-        format!("{}/{file:012}.parquet", self.flow)
+impl<'l> FileLog<'l> {
+    pub(super) fn new(store: &'l ObjectStore, flow: &'l FlowId) -> FileLog<'l> {
+        FileLog { store, flow, layout: FileLayout::Plain }
+    }
+
+    pub(super) fn with_layout(self, layout: FileLayout) -> FileLog<'l> {
+        FileLog { layout, ..self }
+    }
+
+    fn folder(self) -> String {
+        format!("{}{}/", if self.layout == FileLayout::Hive { HIVE_PREFIX } else { "" }, self.flow)
+    }
+
+    fn name(self, file: u64) -> String {
+        format!("{}{file:012}.parquet", self.folder())
     }
 
     /// Returns the name of a batch's file, which includes the folders of its partition.
@@ -45,7 +65,7 @@ impl FileLog<'_> {
         let Some(partition) = partition else { return self.name(commit.file) };
         let time = utc(commit.at);
         let hour = if partition == FilePartition::Hour { format!("hour={:02}/", time.hour()) } else { String::new() };
-        format!("{}/date={}/{hour}{:012}.parquet", self.flow, time.date(), commit.file)
+        format!("{}date={}/{hour}{:012}.parquet", self.folder(), time.date(), commit.file)
     }
 
     /// Returns the full name of one of Tenure's own objects for this flow.
@@ -82,11 +102,16 @@ impl FileLog<'_> {
     }
 
     /// Lists the numbers and names of the files whose number is higher than `after`. The listing starts at the folder
-    /// `from`, which is empty or ends with a slash.
+    /// `from`, which is empty or ends with a slash. It includes the files from before a change to `layout: hive`.
     pub(super) async fn files(self, from: &str, after: u64) -> Result<Vec<(u64, String)>, Reason> {
-        let names = self.store.list(&format!("{}/", self.flow), &format!("{from}{:012}", after + 1)).await?;
-        let files = names.iter().filter_map(|name| Some((number(name)?, format!("{}/{name}", self.flow))));
-        Ok(files.filter(|(number, _)| *number > after).collect())
+        let earlier = (self.layout != FileLayout::Plain).then(|| self.with_layout(FileLayout::Plain).folder());
+        let mut files = Vec::new();
+        for folder in earlier.into_iter().chain([self.folder()]) {
+            let names = self.store.list(&folder, &format!("{from}{:012}", after + 1)).await?;
+            files.extend(names.iter().filter_map(|name| Some((number(name)?, format!("{folder}{name}")))));
+        }
+        files.retain(|(number, _)| *number > after);
+        Ok(files)
     }
 
     /// Reads the footer of the last file, if its number is higher than `after`. See [`FileLog::files`].
@@ -119,7 +144,8 @@ impl FileLog<'_> {
 
     /// Creates the file for `commit` at once, and returns the footer of the file that has its number afterwards.
     pub(super) async fn create(self, commit: &FileCommit, file: Bytes) -> Result<FileCommit, Reason> {
-        let name = self.name(commit.file);
+        // This file takes the name that a node with format version 1 would write next.
+        let name = self.with_layout(FileLayout::Plain).name(commit.file);
         if self.store.create(&name, file).await? {
             Ok(commit.clone())
         } else {

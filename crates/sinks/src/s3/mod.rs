@@ -126,7 +126,7 @@ impl Hub for S3Hub {
             let (first, store) = (nonce_rng().below(flows.len().max(1) as u64), &*store);
             flows.rotate_left(first as usize);
             let permits = Vec::from_iter(flows.iter().map_while(|_| store.limits.fence_reads.try_acquire().ok()));
-            let reads = Vec::from_iter(flows[..permits.len()].iter().map(|flow| FileLog { store, flow }.state()));
+            let reads = Vec::from_iter(flows[..permits.len()].iter().map(|flow| FileLog::new(store, flow).state()));
             let states = try_join_all(reads).await?;
             let fences =
                 states.into_iter().map(|state| state.map(|(it, _)| FenceState { token: it.token, seq: it.seq }));

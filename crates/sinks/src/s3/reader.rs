@@ -13,14 +13,22 @@ use parquet::{
 use tenure_aws::s3::S3Limits;
 use tenure_codec::record::Rejected;
 use tenure_document::{
-    flow::{Reason, reason::Code, spec::S3Location},
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{FileLayout, S3Location},
+    },
     id::FlowId,
 };
 use tenure_flow_rules::gap::Gap;
 use tenure_sink_rules::files::FileCommit;
 use tokio::time::{Instant, sleep};
 
-use super::{log::FileLog, rejected, store::ObjectStore};
+use super::{
+    log::{FileLog, HIVE_PREFIX},
+    rejected,
+    store::ObjectStore,
+};
 
 /// Number of objects that are read at the same time.
 const CONCURRENT_READS: usize = 8;
@@ -43,6 +51,11 @@ impl S3Reader {
         Ok(S3Reader { store: ObjectStore::new(location, S3Limits { timeout, max_response_bytes: MAX_FILE_BYTES })? })
     }
 
+    /// Returns a log that lists a flow's files in both layouts.
+    fn any_layout<'l>(&'l self, flow: &'l FlowId) -> FileLog<'l> {
+        FileLog::new(&self.store, flow).with_layout(FileLayout::Hive)
+    }
+
     /// Returns the bucket and prefix.
     pub fn url(&self) -> &str {
         &self.store.url
@@ -54,9 +67,10 @@ impl S3Reader {
     /// Fails if the store cannot be read.
     pub async fn flows(&self) -> Result<Vec<(FlowId, FileCommit)>, Reason> {
         let folders = [self.store.folders("").await?, self.store.folders("_tenure/").await?].concat();
-        let flows = BTreeSet::from_iter(folders.iter().filter_map(|name| FlowId::new(name).ok()));
+        let ids = folders.iter().map(|name| name.strip_prefix(HIVE_PREFIX).unwrap_or(name));
+        let flows = BTreeSet::from_iter(ids.filter_map(|name| FlowId::new(name).ok()));
         let read = async |flow: FlowId| {
-            let log = FileLog { store: &self.store, flow: &flow };
+            let log = self.any_layout(&flow);
             let newest = log.newest().await?;
             // The holder publishes a file just after its commit. A file that stays missing may have been loaded.
             if let Some(file) = newest.as_ref().and_then(|newest| newest.staged.as_deref()) {
@@ -82,7 +96,7 @@ impl S3Reader {
         columns: &[&str],
         mut take: impl FnMut(&mut [Option<String>]),
     ) -> Result<BTreeSet<String>, Reason> {
-        let (log, mut found) = (FileLog { store: &self.store, flow }, BTreeSet::new());
+        let (log, mut found) = (self.any_layout(flow), BTreeSet::new());
         let names = log.files("", 0).await?.into_iter().filter(|(file, _)| *file <= newest.file).map(|(_, name)| name);
         let download = async |name: String| self.store.download(&name).await.map(|file| (name, file));
         let mut files = stream::iter(names).map(download).buffered(CONCURRENT_READS);
@@ -98,7 +112,7 @@ impl S3Reader {
     /// # Errors
     /// Fails if the ledger's object cannot be read.
     pub async fn gaps(&self, flow: &FlowId) -> Result<Vec<Gap>, Reason> {
-        let name = FileLog { store: &self.store, flow }.own("gaps.json");
+        let name = FileLog::new(&self.store, flow).own("gaps.json");
         Ok(self.store.read::<Vec<Gap>>(&name).await?.unwrap_or_default())
     }
 
@@ -112,7 +126,7 @@ impl S3Reader {
         newest: &FileCommit,
         mut take: impl FnMut(Rejected),
     ) -> Result<(), Reason> {
-        let log = FileLog { store: &self.store, flow };
+        let log = FileLog::new(&self.store, flow);
         for part in rejected::parts(log, newest).await? {
             rejected::read(log, &part, newest.replayed..newest.rejected)
                 .await?

@@ -85,6 +85,30 @@ async fn a_suspended_flow_resumes_after_a_loader_has_removed_its_files() {
     assert_eq!(loader.query("SELECT min(num_rows) > 0 FROM parquet_file_metadata('**/*.parquet')"), "true");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_changes_its_layout_and_resumes_from_the_files_of_the_other_one() {
+    let (server, bed) = (Minio::start(), &mut Bed::new(1, 0, &FeedPlan { rate: 50.0, ..FeedPlan::new(2) }).await);
+    let bucket = server.bucket();
+    apply_lake_flows(bed, &server, &bucket, &json!({})).await;
+    catch_up(bed, None).await;
+    apply_lake_flows(bed, &server, &bucket, &json!({ "layout": "hive", "partition": "day" })).await;
+    let has_file = async |folder| server.keys(&bucket).iter().any(|key| key.starts_with(folder));
+    let have_files = async || has_file("trades/flow=f000/date=").await && has_file("trades/flow=f001/date=").await;
+    until("both flows have a file in the new layout", TIMEOUT, have_files).await;
+    says(bed, "flow suspend f000", 0, "suspended");
+    server.request(&["-X", "DELETE"], &format!("{bucket}/trades/_tenure/f000/newest.json"));
+    apply_lake_flows(bed, &server, &bucket, &json!({})).await;
+    says(bed, "flow resume f000", 0, "");
+    bed.server.stop_production();
+    catch_up(bed, None).await;
+    let mut loader = Loader::of(&server, &bucket);
+    loader.load();
+    let in_both_layouts = "read_parquet('**/*.parquet', hive_partitioning = false)";
+    assert_each_row_once(bed, |sql| loader.query(&sql.replace("'**/*.parquet'", in_both_layouts)));
+    let flows = "SELECT count(DISTINCT flow) FROM '*/trades/flow=*/*/*.parquet' WHERE date IS NOT NULL";
+    assert_eq!(loader.query(flows), "2");
+}
+
 /// Opens a bucket to everyone, and returns a proxy that hides the signatures. A node's clock can then show any time.
 fn without_signatures(server: &Minio, bucket: &str) -> FaultProxy {
     let resources = [format!("arn:aws:s3:::{bucket}"), format!("arn:aws:s3:::{bucket}/*")];

@@ -23,7 +23,8 @@ pub use self::{
     postgres::{CommitLayout, Postgres},
     routes::{MAX_ROUTES, RouteSelection, RowColumn, TableRoute},
     s3::{
-        FilePartition, MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD, ParquetType, S3Checksum, S3Encryption, S3Location, S3Sink,
+        FileLayout, FilePartition, MAX_FILE_BATCH_BYTES, MIN_FILE_PERIOD, ParquetType, S3Checksum, S3Encryption,
+        S3Location, S3Sink,
     },
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},

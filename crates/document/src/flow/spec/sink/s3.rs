@@ -64,6 +64,9 @@ pub struct S3Sink {
     /// in UTC. Default: no such folders.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<FilePartition>,
+    /// How the folder of a flow is named. Default: `plain`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub layout: FileLayout,
     /// Maps each column name to the source of its value. The types are `text` (the default), `integer`, `bigint`,
     /// `double`, `boolean`, `numeric(p,s)`, `date`, `timestamptz` and `json`. Default: a single column, `record`, that
     /// holds the entire record.
@@ -83,6 +86,17 @@ pub enum FilePartition {
     Day,
     /// One folder for each hour, within that of its day.
     Hour,
+}
+
+/// The name of the folder that holds a flow's files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum FileLayout {
+    /// The flow's ID.
+    #[default]
+    Plain,
+    /// `flow=ID`, so that Spark and similar engines read the prefix as one table with the column `flow`.
+    Hive,
 }
 
 /// The checksum header of an upload to S3.
@@ -203,7 +217,7 @@ impl S3Location {
 impl S3Sink {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "s3",
-        added: &[("sink.s3.checksum", Release(0, 5, 0))],
+        added: &[("sink.s3.checksum", Release(0, 5, 0)), ("sink.s3.layout", Release(0, 5, 0))],
         secret_fields: &["access_key", "secret_key"],
         // A row cannot choose the endpoint, because requests may carry the node's own credentials.
         row_fields: &[
@@ -261,6 +275,16 @@ impl S3Sink {
             let message = "must be text, integer, bigint, double, boolean, date, timestamptz, json, or numeric with a \
                 precision of up to 38 and a scale, such as numeric(18,6)";
             problems.add(format!("sink.s3.columns.{name}.type"), message);
+        }
+        let folders = ["flow", "date", "hour"].into_iter().take(match (self.layout, self.partition) {
+            (FileLayout::Plain, _) => 0,
+            (FileLayout::Hive, None) => 1,
+            (FileLayout::Hive, Some(FilePartition::Day)) => 2,
+            (FileLayout::Hive, Some(FilePartition::Hour)) => 3,
+        });
+        for name in self.columns.keys().filter(|name| folders.clone().any(|it| it.eq_ignore_ascii_case(name))) {
+            let message = "is also a column of the folders, whose value would hide it; rename the column";
+            problems.add(format!("sink.s3.columns.{name}"), message);
         }
     }
 
