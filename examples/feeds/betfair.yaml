@@ -15,12 +15,15 @@ source:
       - expect: { at: /statusCode, is: SUCCESS }
       - send: "{\"op\": \"marketSubscription\", \"id\": 2, \"heartbeatMs\": 5000, \"marketFilter\": {\"eventTypeIds\": [\"1\"]}}\r\n"
       - expect: { at: /statusCode, is: SUCCESS }
-codec: { ndjson: { where: { /op: mcm, /ct: [null, SUB_IMAGE] } } }
+# A message has an array of markets, each with an array of the runners whose prices have changed.
+codec: { ndjson: { each: [/mc, /rc], where: { ^/op: mcm, ^/ct: [null, SUB_IMAGE] } } }
 sink:
   postgres:
     url: { env: PG_URL }
     table: betfair_prices
     columns:
-      published: { at: /pt, type: bigint }
-      changes: { at: /mc, type: jsonb }
+      published: { at: ^/pt, type: bigint }
+      market: ../id
+      runner: { at: /id, type: bigint }
+      last_price: { at: /ltp, type: numeric }
 supervision: { freshness: 5m, reconnect: 15m }

@@ -125,7 +125,8 @@ fn every_live_example_can_have_a_standby_unless_its_upstream_allows_only_one_con
     let (mut accepted, mut refused) = (0, BTreeSet::new());
     for name in names.filter(|name| name.ends_with(".yaml")) {
         let mut document = example(&name, &[]);
-        if sends_position(&serde_json::from_value(document.clone()).expect("a document")) {
+        let polls = document["source"]["http"]["every"].is_string();
+        if polls || sends_position(&serde_json::from_value(document.clone()).expect("a document")) {
             continue;
         }
         document["continuity"] = json!({ "mode": "standby", "repeats": "sequence" });
@@ -137,5 +138,5 @@ fn every_live_example_can_have_a_standby_unless_its_upstream_allows_only_one_con
             }
         }
     }
-    assert_eq!((accepted, refused), (17, ["alpaca.yaml", "massive.yaml"].map(String::from).into()));
+    assert_eq!((accepted, refused), (18, ["alpaca.yaml", "massive.yaml"].map(String::from).into()));
 }

@@ -174,7 +174,8 @@ pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, log: Arc<U
     stream.write_all(success(&wanted["id"]).as_bytes()).await?;
     for number in 1..=RECORDS_PER_CONNECTION {
         let Some(id) = log.next(RECORDS) else { break };
-        let mut change = json!({ "op": "mcm", "id": 2, "clk": "AAA", "pt": id, "mc": [{ "id": "1.2", "rc": [] }] });
+        let markets = json!([{ "id": "1.2", "rc": [{ "id": 7, "ltp": 4.7 }] }]);
+        let mut change = json!({ "op": "mcm", "id": 2, "clk": "AAA", "pt": id, "mc": markets });
         if number == 1 {
             change["ct"] = json!("SUB_IMAGE");
         }

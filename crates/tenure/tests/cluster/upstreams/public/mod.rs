@@ -6,6 +6,7 @@
 
 mod markets;
 mod sessions;
+mod shapes;
 mod traffic;
 mod web;
 
