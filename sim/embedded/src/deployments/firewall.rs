@@ -5,6 +5,7 @@ use super::{Checked, Deployment, ensure};
 /// A node's last renewal may be a second old, and its session stays confirmed for 3.5 seconds after that renewal.
 const TAKEOVER_MS: u64 = 2_500;
 const WATCH_MS: u64 = 6_000;
+const NOT_REJOINED: &str = "the former leader does not rejoin";
 
 pub(super) fn blocks_the_leader(deployment: &mut Deployment) -> Checked {
     let count = if deployment.dice.chance(70) { 3 } else { 5 };
@@ -20,5 +21,12 @@ pub(super) fn blocks_the_leader(deployment: &mut Deployment) -> Checked {
     let is_deposed = deployment.run_until(WATCH_MS, |now| !has_successor(now));
     ensure(!is_deposed, "reachable", "the next leader loses its leadership")?;
     deployment.network.set_firewalled(None);
-    deployment.wait_for("heals", "the former leader does not rejoin", |now| now.is_one_cluster(&places))
+    // Among five servers, the blocked one is removed. It then exits, and its platform starts it again.
+    let has_exited = |now: &Deployment| now.servers[blocked].fatal().is_some();
+    deployment.wait_for("heals", NOT_REJOINED, |now| now.is_one_cluster(&places) || count == 5 && has_exited(now))?;
+    if has_exited(deployment) {
+        deployment.kill(blocked);
+        deployment.start(blocked, deployment.addrs(&deployment.running()));
+    }
+    deployment.wait_for("heals", NOT_REJOINED, |now| now.is_one_cluster(&places))
 }
