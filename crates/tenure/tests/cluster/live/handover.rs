@@ -11,6 +11,7 @@ use std::{
 
 use rustix::process::Signal;
 use serde_json::json;
+use tenure_testbed::live_feeds::LiveFeedCounts;
 use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan, Tally};
@@ -63,6 +64,20 @@ async fn wait_for_spool(live: &LiveBed, records: u64) {
     until(&format!("the spool has {records} records"), TIMEOUT, || async {
         let files = spool_files(live).into_iter().filter_map(|path| fs::read(path).ok());
         files.map(|bytes| String::from_utf8_lossy(&bytes).matches("\"seq\":").count() as u64).sum::<u64>() >= records
+    })
+    .await;
+}
+
+/// Waits until the spool has the latest record of each feed. It can also have records that are stored, so a count would
+/// not show that.
+async fn wait_until_spooled(live: &LiveBed) {
+    let start =
+        |(feed, counts): (usize, &LiveFeedCounts)| format!(r#""feed":{feed},"seq":{},"#, counts.sent + counts.unsent);
+    let latest = Vec::from_iter(live.feeds.counts().iter().enumerate().map(start));
+    until("the spool has the latest records", TIMEOUT, || async {
+        let files = Vec::from_iter(spool_files(live).into_iter().filter_map(|path| fs::read(path).ok())).concat();
+        let text = String::from_utf8_lossy(&files);
+        latest.iter().all(|record| text.contains(record))
     })
     .await;
 }
@@ -178,7 +193,7 @@ async fn a_node_restart_during_a_sink_outage_loses_only_the_newest_records() {
         (Signal::KILL, "SIGKILL and the same disk, while the feeds send"),
     ] {
         let mut live = LiveBed::start(plan()).await;
-        let (stored, mut max_lost) = (live.number("SELECT count(*) FROM trades"), FEEDS as i64);
+        let mut max_lost = FEEDS as i64;
         live.bed.postgres.stop();
         live.wait_for_records(60).await;
         if signal == Signal::TERM {
@@ -186,7 +201,7 @@ async fn a_node_restart_during_a_sink_outage_loses_only_the_newest_records() {
             retire_worker(&mut live).await;
         } else {
             let safe = sent(&live);
-            wait_for_spool(&live, safe - stored).await;
+            wait_until_spooled(&live).await;
             live.bed.kill(WORKER);
             until("no feed has a reader", TIMEOUT, || async { live.feeds.counts().iter().all(|it| it.readers == 0) })
                 .await;
