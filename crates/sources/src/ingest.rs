@@ -119,6 +119,10 @@ impl Inlets {
             Ok(body) => body,
             Err(outcome) => return outcome,
         };
+        // The API checks the token for a large body with such a request. In Protobuf, it would be a valid record.
+        if body.is_empty() && request.headers.is_empty() && inlet.spec.codec.descriptors().is_some() {
+            return Ingested::Stored;
+        }
         // Release the original body, which holds a memory reservation.
         drop(request.body);
         let (reply, outcome) = oneshot::channel();
