@@ -150,7 +150,9 @@ impl LateRecords {
         // A record that is rejected or lost may not move the position.
         let last = last.max(before.saturating_add(self.records.into()));
         let found = u64::try_from(last.min(size).saturating_sub(before.max(0))).ok()?;
-        Some(found.min(self.lines.max(self.records.saturating_add(self.filtered))))
+        // The records may start well after `position_before`, and the lines after the gap do not fill it.
+        let lines = self.lines.saturating_sub(u64::try_from(last.saturating_sub(size)).unwrap_or_default());
+        Some(found.min(lines.max(self.records.saturating_add(self.filtered))))
     }
 }
 
@@ -248,6 +250,14 @@ mod tests {
     fn revised<const N: usize>(mut gaps: [Gap; N], outcomes: &[BacklogOutcome]) -> (GapRecords, Option<u64>) {
         outcomes.iter().for_each(|outcome| outcome.apply(&mut gaps, 400_000));
         (gaps[N - 1].records.unwrap(), gaps[N - 1].missing)
+    }
+
+    #[test]
+    fn repeats_after_a_gap_do_not_count_as_its_records() {
+        // The backlog has the records 17 to 21, and only the first is new.
+        let BacklogOutcome::Arrived(late) = late(1, Some((12, 21))) else { unreachable!() };
+        let outcome = BacklogOutcome::Arrived(LateRecords { lines: 5, ..late });
+        assert_eq!(revised([gap(2, Missing, Some((12, 18)))], &[outcome]), (Missing, Some(4)));
     }
 
     #[test]
