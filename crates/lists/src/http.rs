@@ -12,14 +12,11 @@ use tenure_net::{
     http::{ConnectionPool, HttpClient, RequestBody, Route, charset, content_coding},
     reach::Reach,
 };
+use tenure_sources::paging::{self, PagingInfo};
 use tenure_system::encoding::to_utf8;
 use url::Url;
 
-use crate::{
-    offload::{blocking, resolved},
-    paging,
-    paging::PagingInfo,
-};
+use crate::offload::{blocking, resolved};
 
 /// Maximum number of pages in one read. This is enough for the maximum number of catalog rows at 50 rows per page.
 const MAX_PAGES: usize = 2_000;

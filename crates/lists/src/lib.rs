@@ -12,7 +12,6 @@ mod mongodb;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod offload;
-mod paging;
 mod postgres;
 
 use futures_util::future::BoxFuture;

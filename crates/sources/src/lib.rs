@@ -26,6 +26,7 @@ pub mod mqtt;
 #[cfg(feature = "nats")]
 pub mod nats;
 pub mod opener;
+pub mod paging;
 mod placeholders;
 mod read_ahead;
 mod registry;

@@ -99,7 +99,7 @@ struct StatedCount {
 /// The paging fields found in one response. Each `String` names a field for use in error messages, such as "the field
 /// meta.has_more".
 #[derive(Default, Debug)]
-pub(crate) struct PagingInfo {
+pub struct PagingInfo {
     /// The link to the next page, as a pair: a description of the field that contained the link, and the unparsed URL.
     next_url: Option<(String, String)>,
     more: Option<String>,
@@ -115,7 +115,7 @@ pub(crate) struct PagingInfo {
 
 impl PagingInfo {
     /// Collects the paging information in the headers of the response from `url`.
-    pub(crate) fn of_headers(headers: &HeaderMap, url: &Url) -> PagingInfo {
+    pub fn of_headers(headers: &HeaderMap, url: &Url) -> PagingInfo {
         let mut signs = PagingInfo::default();
         for (name, value) in headers {
             let (place, value) = (format!("the header {name}"), String::from_utf8_lossy(value.as_bytes()));
@@ -132,7 +132,7 @@ impl PagingInfo {
     }
 
     /// Adds the paging information in the objects that enclose the list. `items` is the JSON pointer to the list.
-    pub(crate) fn read_body(&mut self, body: &RawValue, items: &str) {
+    pub fn read_body(&mut self, body: &RawValue, items: &str) {
         for (end, _) in items.match_indices('/') {
             let (outer, inner) = (&items[..end], items[end + 1..].split('/').next().unwrap_or_default());
             let path = outer.split('/').skip(1).map(|part| format!("{part}.")).collect::<String>();
@@ -147,7 +147,7 @@ impl PagingInfo {
     ///
     /// # Errors
     /// Fails if the link is not a valid URL or has a different origin.
-    pub(crate) fn next_url(&self, url: &Url) -> Result<Option<Url>, String> {
+    pub fn next_url(&self, url: &Url) -> Result<Option<Url>, String> {
         let Some((place, written)) = &self.next_url else { return Ok(None) };
         let mut next = url
             .join(written)
@@ -164,7 +164,7 @@ impl PagingInfo {
 
     /// Keeps the highest row and page totals that any page has reported. If a list shrinks while it is being read, a
     /// row may be skipped. The read then returns fewer rows than the highest total, and fails.
-    pub(crate) fn keep_totals_of(&mut self, earlier: PagingInfo) {
+    pub fn keep_totals_of(&mut self, earlier: PagingInfo) {
         self.rows = self.rows.take().max(earlier.rows);
         self.pages = self.pages.take().max(earlier.pages);
     }
@@ -174,7 +174,7 @@ impl PagingInfo {
     ///
     /// # Errors
     /// Fails if a field or header indicates that there are more rows.
-    pub(crate) fn check_is_last(&self, rows: usize, pages: usize) -> Result<(), String> {
+    pub fn check_is_last(&self, rows: usize, pages: usize) -> Result<(), String> {
         let token = self.token.as_ref().filter(|_| !self.is_flagged_last);
         // A cursor suggests more rows only on the first page. If there were earlier pages, the service links its pages
         // by URL. It marks the last page by omitting the URL, and may still send a cursor.
@@ -274,7 +274,7 @@ impl PagingInfo {
 }
 
 /// Builds the error message for a list that has more pages which cannot be fetched.
-pub(crate) fn incomplete_list_error(why: &str) -> String {
+pub fn incomplete_list_error(why: &str) -> String {
     format!(
         "the response is one page of several: {why}; use a command (`exec`) to fetch all pages, or set \
          `paged: false` if the response is complete"
