@@ -1,4 +1,4 @@
-//! Finds the link to a next page (RFC 8288) in a response's headers.
+//! Warns about a next page that the flow does not request.
 
 use hyper::{HeaderMap, Uri, header::LINK};
 use tenure_document::flow::{
@@ -7,8 +7,8 @@ use tenure_document::flow::{
 };
 use url::Url;
 
-/// Maximum size of a header that is parsed. The parser copies all attributes of a link for each of its relations.
-const MAX_LINK_HEADER_BYTES: usize = 4096;
+use crate::paging::{UnreadableLink, next_link};
+
 /// Maximum number of characters that a reason quotes from a link.
 const MAX_QUOTED_CHARS: usize = 300;
 /// A value in a link's query is shown only if it is a number with at most this many digits, such as a page number.
@@ -22,7 +22,7 @@ pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, head
         return None;
     }
     let base = Url::parse(&uri.to_string()).ok()?;
-    let link = quoted(in_headers(headers, &base)?);
+    let link = quoted(next_link(headers, &base)?);
     // A link usually repeats the path, in spellings that redaction would not recognise.
     let may_quote = !matches!(http.path, Some(Text::Secret(_)));
     let link = if may_quote { link } else { String::new() };
@@ -30,23 +30,6 @@ pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, head
         "the response has a next page that is not read, because the flow does not follow the header `Link: {link}\
          rel=\"next\"`; set `next: link` to read all pages, or `ignore_next_link: true` to read only this page"
     ))
-}
-
-/// A `Link` header that seems to name a next page, but cannot be parsed.
-pub(super) struct UnreadableLink;
-
-/// Returns the next page, if a `Link` header names one.
-pub(super) fn in_headers(headers: &HeaderMap, base: &Url) -> Option<Result<Url, UnreadableLink>> {
-    headers.get_all(LINK).iter().find_map(|value| next_link(&String::from_utf8_lossy(value.as_bytes()), base))
-}
-
-fn next_link(header: &str, base: &Url) -> Option<Result<Url, UnreadableLink>> {
-    let parsed = (header.len() <= MAX_LINK_HEADER_BYTES).then(|| http_link::parse_link_header(header, base));
-    let Some(Ok(links)) = parsed else {
-        let has_next = header.to_ascii_lowercase().replace([' ', '"', '\''], "").contains("rel=next");
-        return has_next.then_some(Err(UnreadableLink));
-    };
-    links.into_iter().find(|link| link.rel.trim_matches('\'') == "next").map(|link| Ok(link.target))
 }
 
 /// Returns the text to show before a link's relation.
@@ -88,7 +71,8 @@ mod tests {
             (r#"</next>; rel="prev"; title="next""#, None),
             ("</_next/a.js>; rel=preload; crossorigin", None),
         ] {
-            assert_eq!(next_link(header, &base).map(quoted).as_deref(), expected, "{header}");
+            let headers = HeaderMap::from_iter([(LINK, HeaderValue::from_static(header))]);
+            assert_eq!(next_link(&headers, &base).map(quoted).as_deref(), expected, "{header}");
         }
     }
 

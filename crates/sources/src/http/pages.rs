@@ -15,8 +15,7 @@ use tenure_pipeline::source::SourceSecrets;
 use tenure_system::percent;
 use url::Url;
 
-use super::next_link;
-use crate::{placeholders::PlaceholderValues, request};
+use crate::{paging::next_link, placeholders::PlaceholderValues, request};
 
 const SEPARATORS: [char; 4] = ['/', '?', '&', '='];
 /// A shorter secret could occur in a link by chance.
@@ -67,8 +66,8 @@ impl LinkedPage {
         };
         let link = match link {
             NextLink::Header => {
-                let found = next_link::in_headers(headers, &base).transpose();
-                PageLink::Header(found.map_err(|_| "responded with a Link header that is invalid or too long")?)
+                let found = next_link(headers, &base).transpose();
+                PageLink::Header(found.map_err(|_| "responded with a Link header that is invalid")?)
             }
             NextLink::Body(pointer) => PageLink::Body(pointer.into()),
         };

@@ -1,5 +1,9 @@
 //! Finds the next page of an HTTP response.
 
+mod link_header;
 mod signs;
 
-pub use self::signs::{PagingInfo, incomplete_list_error};
+pub use self::{
+    link_header::{UnreadableLink, next_link},
+    signs::{PagingInfo, incomplete_list_error},
+};

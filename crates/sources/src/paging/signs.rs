@@ -5,13 +5,12 @@
 //!
 //! Error messages name a field but never quote its value, because page tokens and URLs may be secret.
 
-use hyper::{
-    HeaderMap,
-    header::{CONTENT_RANGE, LINK},
-};
+use hyper::{HeaderMap, header::CONTENT_RANGE};
 use serde_json::value::RawValue;
 use tenure_codec::list::{at_pointer, elements, members};
 use url::Url;
+
+use super::link_header::next_link;
 
 /// Maximum depth to which nested objects are searched for paging fields, such as `meta.pagination.links.next`. The
 /// search starts at each object that encloses the list.
@@ -117,11 +116,14 @@ impl PagingInfo {
     /// Collects the paging information in the headers of the response from `url`.
     pub fn of_headers(headers: &HeaderMap, url: &Url) -> PagingInfo {
         let mut signs = PagingInfo::default();
+        match next_link(headers, url) {
+            Some(Ok(link)) => signs.note(Meaning::NextUrl, "the header link".to_owned(), link.as_str()),
+            Some(Err(_)) => signs.more = Some("the header link, which is malformed,".to_owned()),
+            None => (),
+        }
         for (name, value) in headers {
             let (place, value) = (format!("the header {name}"), String::from_utf8_lossy(value.as_bytes()));
-            if name == LINK {
-                signs.note_link_header(place, &value, url);
-            } else if name == CONTENT_RANGE {
+            if name == CONTENT_RANGE {
                 let total = value.rsplit_once('/').filter(|_| !value.starts_with("bytes"));
                 signs.note(Meaning::RowCount, place, total.map_or("", |(_, total)| total));
             } else if let Some(meaning) = meaning_of(name.as_str()) {
@@ -195,19 +197,6 @@ impl PagingInfo {
             }
         }
         Ok(())
-    }
-
-    fn note_link_header(&mut self, place: String, value: &str, url: &Url) {
-        match http_link::parse_link_header(value, url) {
-            Ok(links) => {
-                let next = links.into_iter().find(|link| link.rel.trim_matches('\'') == "next");
-                next.into_iter().for_each(|link| self.note(Meaning::NextUrl, place.clone(), link.target.as_str()));
-            }
-            Err(_) if value.to_ascii_lowercase().contains("next") => {
-                self.more = Some(format!("{place}, which is malformed,"))
-            }
-            Err(_) => (),
-        }
     }
 
     fn read_field(&mut self, path: &str, name: &str, value: &RawValue, depth: usize) {
