@@ -1,11 +1,13 @@
 //! Sends the requests of a source's `login` and `hello`, and takes the saved values from their responses.
 
+mod cookies;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use hyper::{
     HeaderMap, Method, Request, Uri,
-    header::{ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RETRY_AFTER, SET_COOKIE},
+    header::{ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, LOCATION, RETRY_AFTER},
 };
 use tenure_document::flow::{
     Reason,
@@ -16,7 +18,7 @@ use tenure_net::{
     error_response::HttpErrorResponse,
     http::{HttpBody, HttpClient, RequestBody, Route, Timeouts, basic_auth, header_map, method, shown},
     reach::Reach,
-    redirect::Referrer,
+    redirect::{self, MAX_REDIRECTS, Referrer},
     tls::Files,
     transcript::{self, Transmission, report},
     upstreams::ConnectionAttempt,
@@ -24,6 +26,7 @@ use tenure_net::{
 use tenure_pipeline::source::SourceSecrets;
 use tokio::time::timeout;
 
+use self::cookies::Cookies;
 use crate::{
     http::{error_body, request_body},
     placeholders::PlaceholderValues,
@@ -59,17 +62,37 @@ impl LoginCall<'_> {
         let reach = values.reach(own, &request.url, &uri)?;
         let route =
             Route { reach: reach.clone(), files: tls_files(document), proxy: secrets.proxy(document)?, is_bulk: false };
-        let (outgoing, pool) = (self.build(&uri)?, client.pool(route));
-        // The transcript masks the saved values only once it knows them, so it gets no headers.
-        report(Transmission::Request(&format!("{} {}", outgoing.method(), shown(&request.url))));
-        let response = transcript::unreported(pool.send(outgoing, Some(Timeouts { connect: limit, response: limit })));
-        let failed = |reason: Reason| Reason::new(reason.code, format!("the login request failed: {}", reason.detail));
-        let (head, body) = response.await.map_err(failed)?.into_parts();
-        report(Transmission::Response(&format!("{:?} {}", head.version, head.status)));
-
-        // A login form commonly sets its cookie in a redirect.
-        let mut parts = request.save.values().peekable();
-        let is_in_headers = parts.peek().is_some() && parts.all(|part| from_headers(&head.headers, part).is_some());
+        let (mut outgoing, pool) = (self.build(&uri)?, client.pool(route));
+        let (mut cookies, mut redirects) = (Cookies::default(), 0..MAX_REDIRECTS);
+        let (head, body, is_in_headers) = loop {
+            // The transcript masks the saved values only once it knows them, so it gets no headers.
+            report(Transmission::Request(&format!("{} {}", outgoing.method(), shown(&request.url))));
+            let (sent_to, sent_method) = (outgoing.uri().clone(), outgoing.method().clone());
+            let sending = pool.send(outgoing, Some(Timeouts { connect: limit, response: limit }));
+            let failed =
+                |reason: Reason| Reason::new(reason.code, format!("the login request failed: {}", reason.detail));
+            let response = transcript::unreported(sending).await.map_err(failed)?;
+            report(Transmission::Response(&format!("{:?} {}", response.version(), response.status())));
+            cookies.update(response.headers(), &sent_to);
+            // A login form commonly sets its cookie in a redirect, or on the page to which that redirect leads.
+            let is_known = |part: &ResponsePart| from_headers(response.headers(), &cookies, part).is_some();
+            let is_in_headers = !request.save.is_empty() && request.save.values().all(is_known);
+            let lacks_cookie =
+                request.save.values().any(|it| matches!(it, ResponsePart::Cookie { .. }) && !is_known(it));
+            let is_get = sent_method == Method::GET || redirect::changes_to_get(response.status(), &sent_method);
+            let is_safe = |next: &Uri| redirect::is_same_server(&uri, next) && !redirect::is_downgrade(&sent_to, next);
+            match redirect::target(&sent_to, &response).filter(is_safe) {
+                Some(next) if lacks_cookie && is_get && redirects.next().is_some() => {
+                    outgoing = Request::new(RequestBody::default());
+                    outgoing.headers_mut().extend(cookies.header_for(&next).map(|header| (COOKIE, header)));
+                    *outgoing.uri_mut() = next;
+                }
+                _ => {
+                    let (head, body) = response.into_parts();
+                    break (head, body, is_in_headers);
+                }
+            }
+        };
         if !(head.status.is_success() || head.status.is_redirection() && is_in_headers) {
             let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
             let rejection = HttpErrorResponse {
@@ -90,7 +113,10 @@ impl LoginCall<'_> {
                 .map_err(|_| self.failed("did not finish its response in time"))??,
             false => String::new(),
         };
-        request.save.iter().map(|(name, part)| self.save(name, part, &head.headers, &text, &referrer)).collect()
+        let save = |(name, part): (&String, &ResponsePart)| {
+            self.save(name, part, from_headers(&head.headers, &cookies, part), &text, &referrer)
+        };
+        request.save.iter().map(save).collect()
     }
 
     fn build(&self, uri: &Uri) -> Result<Request<RequestBody>, Reason> {
@@ -129,11 +155,11 @@ impl LoginCall<'_> {
         &self,
         name: &str,
         part: &ResponsePart,
-        headers: &HeaderMap,
+        in_headers: Option<String>,
         body: &str,
         referrer: &Arc<Referrer>,
     ) -> Result<SavedValue, Reason> {
-        let text = if let ResponsePart::Pointer(at) = part { text_at(body, at) } else { from_headers(headers, part) };
+        let text = if let ResponsePart::Pointer(at) = part { text_at(body, at) } else { in_headers };
         SavedValue::new(name, text, Some(referrer), || {
             let what = match part {
                 ResponsePart::Pointer(at) => {
@@ -156,15 +182,11 @@ impl LoginCall<'_> {
     }
 }
 
-fn from_headers(headers: &HeaderMap, part: &ResponsePart) -> Option<String> {
+fn from_headers(headers: &HeaderMap, cookies: &Cookies, part: &ResponsePart) -> Option<String> {
     let text = match part {
         ResponsePart::Pointer(_) => return None,
         ResponsePart::Header { header } => headers.get(header.as_str())?.to_str().ok()?,
-        // A response may first delete a cookie, and then set it.
-        ResponsePart::Cookie { cookie } => headers.get_all(SET_COOKIE).iter().rev().find_map(|header| {
-            let (name, value) = header.to_str().ok()?.split(';').next()?.split_once('=')?;
-            (name.trim() == cookie).then_some(value)
-        })?,
+        ResponsePart::Cookie { cookie } => cookies.value(cookie)?,
     };
     Some(text.trim().to_owned())
 }

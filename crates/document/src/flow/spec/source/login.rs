@@ -26,7 +26,7 @@ pub enum LoginStep {
 }
 
 /// An HTTP request whose response is not part of the feed. It uses the source's `proxy`, `reach` and TLS settings.
-/// Redirects are not followed.
+/// A redirect is followed only if it leads to the same server, and a cookie in `save` has not been set yet.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LoginRequest {
