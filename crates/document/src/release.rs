@@ -43,8 +43,12 @@ const ADDED: Additions = &[
 ];
 
 /// The additions to the fields of a catalog document itself. Its templates are checked like flow documents.
-pub const ADDED_TO_CATALOGS: Additions =
-    &[("each", Release(0, 5, 0)), ("split", Release(0, 5, 0)), ("templates", Release(0, 5, 0))];
+pub const ADDED_TO_CATALOGS: Additions = &[
+    ("each", Release(0, 5, 0)),
+    ("from.http.next", Release(0, 5, 0)),
+    ("split", Release(0, 5, 0)),
+    ("templates", Release(0, 5, 0)),
+];
 
 /// All [additions](Additions) to flow documents, oldest first. Each connector lists its own.
 pub static LATER: LazyLock<Vec<(&str, Release)>> = LazyLock::new(|| {

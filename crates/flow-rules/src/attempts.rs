@@ -15,6 +15,7 @@ use crate::{
     supervisor::{
         AfterPage, Exit, MAX_BACKOFF, PageOutcome, after_page, backoff, made_progress, next_request, was_healthy,
     },
+    visited_pages::VisitedPages,
 };
 
 /// What a source's earlier responses mean for its next request.
@@ -26,6 +27,8 @@ pub struct NextRequest {
     pub etag: Option<Box<str>>,
     /// Whether the previous response had records. If so, a `304 Not Modified` response counts as activity of the feed.
     pub had_records: bool,
+    /// The pages of the current poll.
+    pub visited: VisitedPages,
 }
 
 impl NextRequest {
@@ -82,7 +85,8 @@ impl Attempts {
 
     /// Returns what applies to the next connection.
     pub fn request(&self) -> &NextRequest {
-        static DEFAULT: NextRequest = NextRequest { retry: Duration::ZERO, etag: None, had_records: false };
+        static DEFAULT: NextRequest =
+            NextRequest { retry: Duration::ZERO, etag: None, had_records: false, visited: VisitedPages::NONE };
         self.next.as_deref().unwrap_or(&DEFAULT)
     }
 

@@ -29,4 +29,5 @@ pub mod supervisor;
 pub mod survival;
 pub mod symptom;
 pub mod upstream;
+pub mod visited_pages;
 pub mod vitals;

@@ -14,8 +14,9 @@ use tenure_document::{
 };
 
 /// Describes a paged API whose next page cannot be requested.
-pub const STUCK_PAGING: &str = "the response announces another page, but the position did not change, so the same \
-    page is requested again; check the source's `has_more` and the codec's `position`, or else the source's `next`";
+pub const STUCK_PAGING: &str = "the response announces another page, but the position did not change or has \
+    returned to an earlier page, so the same page is requested again; check the source's `has_more` and the codec's \
+    `position`, or else the source's `next`";
 
 /// Upper bound of the delay before the first retry. It doubles with each further failure.
 pub const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
@@ -206,9 +207,7 @@ pub fn after_page(flow: &Document, page: PageOutcome, has_advanced: bool) -> Opt
         tenure_backoff::delay(EMPTY_PAGE_DELAY, longest, doublings)
     });
     let failed = |detail| AfterPage::End(Exit::Failed(Reason::new(Code::SourceFailed, detail)));
-    // Some APIs link an empty last page to itself, so that it can be polled.
-    let is_last = source.follows_links && !has_advanced && page.empty_pages > 0;
-    Some(match (page.has_more.map(|has_more| has_more && !is_last), flow.source.finite) {
+    Some(match (page.has_more, flow.source.finite) {
         (Some(true), _) if has_advanced => AfterPage::NextPage(delay),
         (Some(true), false) => AfterPage::Stuck,
         (Some(false) | None, false) => AfterPage::Poll,

@@ -1,7 +1,5 @@
 //! Reads catalog rows from a web service, with one GET request per page.
 
-use std::collections::BTreeSet;
-
 use hyper::{
     Request, StatusCode,
     header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
@@ -12,7 +10,7 @@ use tenure_net::{
     http::{ConnectionPool, HttpClient, RequestBody, Route, charset, content_coding},
     reach::Reach,
 };
-use tenure_sources::paging::{self, PagingInfo};
+use tenure_sources::paging::{self, PagingInfo, ReceivedPage, Sequel, VisitedPages};
 use tenure_system::encoding::to_utf8;
 use url::Url;
 
@@ -24,10 +22,19 @@ const MAX_PAGES: usize = 2_000;
 /// The state of one read of a list, across all its pages.
 struct PagedRead<'a> {
     from: &'a HttpRows,
+    first: Url,
     pool: ConnectionPool,
     bearer: Option<String>,
     /// Total size in bytes of the response bodies so far.
     bytes: usize,
+}
+
+/// One response.
+struct ListPage {
+    rows: RowList,
+    signs: PagingInfo,
+    /// What the setting `next` has found, if the list has one.
+    sequel: Option<Sequel>,
 }
 
 pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList, String> {
@@ -36,26 +43,35 @@ pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
         None => None,
     };
     let pool = client.pool(Route::direct(Reach::Anywhere, from.tls_ca.clone()));
-    let mut read = PagedRead { from, pool, bearer, bytes: 0 };
     let mut url = Url::parse(&from.url).map_err(|error| format!("`url`: {error}"))?;
+    let mut read = PagedRead { from, first: url.clone(), pool, bearer, bytes: 0 };
     // The query string may contain a secret, so messages leave it out.
     let first = from.url.split('?').next().unwrap_or_default();
-    let (mut all, mut earlier, mut visited) = (RowList::default(), PagingInfo::default(), BTreeSet::new());
+    let (mut all, mut earlier, mut visited) = (RowList::default(), PagingInfo::default(), VisitedPages::NONE);
     for number in 1..=MAX_PAGES {
         let place = if number == 1 { first.to_owned() } else { format!("page {number} of {first}") };
         let placed = |why: String| format!("{place}: {why}");
         // For the first page, send the URL exactly as the user wrote it rather than its parsed form.
-        let (rows, mut signs) = read.page(if number == 1 { &from.url } else { url.as_str() }, &url, &place).await?;
-        all.append(rows).map_err(placed)?;
+        let target = if number == 1 { &from.url } else { url.as_str() };
+        let ListPage { rows, mut signs, sequel } = read.page(target, &url, &place).await?;
+        let is_empty = rows.rows().is_empty();
+        if !matches!(sequel, Some(Sequel::End { is_repeat: true, .. })) {
+            all.append(rows).map_err(placed)?;
+        }
         if from.paged == Some(false) {
             return Ok(all);
         }
         signs.keep_totals_of(earlier);
-        let Some(next) = signs.next_url(&url).map_err(placed)? else {
+        let next = match sequel {
+            Some(Sequel::Page(next)) if !is_empty => Some(paging::within_origin(next, &url, "`next`").map_err(placed)?),
+            Some(_) if is_empty => return signs.check_totals(all.rows().len(), number).map(|()| all).map_err(placed),
+            // A wrong `next` must not make a page the last one.
+            Some(_) | None => signs.next_url(&url).map_err(placed)?,
+        };
+        let Some(next) = next else {
             return signs.check_is_last(all.rows().len(), number).map(|()| all).map_err(placed);
         };
-        visited.insert(url);
-        if visited.contains(&next) {
+        if visited.closes_cycle(url.as_str(), Some(next.as_str())) {
             return Err(placed(paging::incomplete_list_error(
                 "the link to the next page points to a page that was already read",
             )));
@@ -68,8 +84,8 @@ pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
 impl PagedRead<'_> {
     /// Fetches one page. `target` is the text form of `url` and is what gets requested. `place` describes the page in
     /// error messages.
-    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<(RowList, PagingInfo), String> {
-        let HttpRows { format, items, item, .. } = self.from.clone();
+    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<ListPage, String> {
+        let HttpRows { format, items, item, next, .. } = self.from.clone();
         let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");
         if let Some(bearer) = &self.bearer {
             request = request.header(AUTHORIZATION, format!("Bearer {bearer}"));
@@ -110,11 +126,27 @@ impl PagedRead<'_> {
             self.bytes += more.len();
             check_length(self.bytes)?;
         }
-        let mut signs = PagingInfo::of_headers(&head.headers, url);
+        let (mut signs, first, url) = (PagingInfo::of_headers(&head.headers, url), self.first.clone(), url.clone());
         let parse = move || {
-            let bytes = to_utf8(&bytes, named).map_or(bytes, String::into_bytes);
-            let rows = text::parse_inspecting(&bytes, format, &items, &item, |body| signs.read_body(body, &items))?;
-            Ok((rows, signs))
+            let (bytes, mut sequel) = (to_utf8(&bytes, named).map_or(bytes, String::into_bytes), None);
+            let rows = text::parse_inspecting(&bytes, format, &items, &item, |body| {
+                signs.read_body(body, &items);
+                let page = ReceivedPage {
+                    first: &first,
+                    requested: &url,
+                    base: &url,
+                    signs: &signs,
+                    body,
+                    items: &items,
+                    is_resumed: false,
+                };
+                sequel = next.as_ref().map(|next| page.sequel(next));
+            })?;
+            if sequel.is_none() && next.is_some_and(|next| !next.is_header()) {
+                return Err("`next` requires a response that is one JSON value".to_owned());
+            }
+            let sequel = sequel.transpose().map_err(|error| format!("the list {error}"))?;
+            Ok(ListPage { rows, signs, sequel })
         };
         blocking(parse).await.map_err(|why| format!("{place}: {why}"))
     }

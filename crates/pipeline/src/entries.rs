@@ -14,6 +14,8 @@ pub(crate) enum FeedEntry<'a> {
     Frame(Frame<'a>),
     /// A position that arrived without a record.
     Position(&'a [u8]),
+    /// See [`End::PollStart`](crate::source::End::PollStart). No backlog has these entries.
+    PollStart(&'a [u8]),
     /// An HTTP response has ended normally. It is unchanged if its status was 304.
     ResponseEnd {
         is_unchanged: bool,
@@ -141,6 +143,7 @@ impl<'a> FeedEntry<'a> {
             FeedEntry::Dropped(count) => (11, *count, &[]),
             FeedEntry::Header(text) => (12, 0, text.as_bytes()),
             FeedEntry::Broker(bytes) => (16, 0, bytes),
+            FeedEntry::PollStart(link) => (17, 0, link),
         };
         let mut head = [0; 21];
         let head = postcard::to_slice(&(tag, number, bytes.len()), &mut head).expect("a number has at most 10 bytes");
@@ -172,6 +175,7 @@ impl<'a> FeedEntry<'a> {
             11 => FeedEntry::Dropped(number),
             12 => FeedEntry::Header(std::str::from_utf8(bytes).ok()?),
             16 => FeedEntry::Broker(bytes),
+            17 => FeedEntry::PollStart(bytes),
             _ => return None,
         };
         Some((entry, encoded.len() - rest.len()))

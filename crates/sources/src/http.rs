@@ -2,10 +2,10 @@
 
 mod body;
 pub(crate) mod error_body;
-mod next_link;
 mod pages;
 pub(crate) mod request_body;
 mod sniff;
+mod unread_pages;
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use tenure_document::flow::{
     Reason,
     guarantees::stops_on_lease_loss,
     reason::Code,
-    spec::{BinaryFormat, Codec, Compression, Document, HttpSource, NextLink, RecordForm, Text},
+    spec::{BinaryFormat, Codec, Compression, Document, HttpSource, NextPage, RecordForm, Text},
 };
 use tenure_net::{
     download::Download,
@@ -43,17 +43,24 @@ use tenure_pipeline::source::{End, Source, SourceSecrets};
 use self::{
     body::{BodyEnd, Framing, ResponseBody},
     pages::LinkedPage,
+    unread_pages::BodyCheck,
 };
 use crate::{events::Events, placeholders::PlaceholderValues, request};
 
 const EVENT_STREAM: &str = "text/event-stream";
 const LAST_EVENT_ID: &str = "last-event-id";
+/// The statuses with which APIs refuse a link or a cursor that has expired.
+const EXPIRED_PAGE_STATUSES: [u16; 4] = [400, 404, 410, 422];
 
 /// A request with all placeholders filled in.
 pub(crate) struct Get<'d> {
     document: &'d Document,
     http: &'d HttpSource,
     uri: Uri,
+    /// The URL of the first page.
+    first: Uri,
+    /// Whether this request replaces one for a page that the server has refused.
+    pub(crate) has_started_over: bool,
     /// The server's address as `host:port`.
     pub(crate) address: String,
     /// Headers that are sent to any server, including the target of a redirect.
@@ -83,11 +90,11 @@ impl<'d> Get<'d> {
             |why: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("invalid source URL: {why}"));
         let uri = request::uri(document, &http.url, |name| names.value(name)).map_err(|error| unusable(&error))?;
         let address = request::address(&uri).ok_or_else(|| unusable(&"it has no host"))?;
-        let uri = match &http.path {
+        let first = match &http.path {
             Some(path) => request::with_path(&uri, &secrets.resolve(path)?).map_err(|error| unusable(&error))?,
             None => uri,
         };
-        let uri = if http.next.is_some() { pages::page_uri(uri, names)? } else { uri };
+        let uri = if http.next.is_some() { pages::page_uri(&first, names)? } else { first.clone() };
         let last_id = if document.resumes_by_event_id() { &names.position } else { "" };
         let accept = if http.events { EVENT_STREAM } else { "*/*" };
         let public = [
@@ -111,23 +118,45 @@ impl<'d> Get<'d> {
         let body = body.transpose()?.map(Bytes::from);
         let proxy = secrets.proxy(document)?;
         let reach = names.reach(Reach::of(http.reach.as_deref()), &http.url, &uri)?;
-        Ok(Get { document, http, uri, address, public, private, body, proxy, reach, names, secrets, last_id, etag })
+        Ok(Get {
+            document,
+            http,
+            uri,
+            first,
+            has_started_over: false,
+            address,
+            public,
+            private,
+            body,
+            proxy,
+            reach,
+            names,
+            secrets,
+            last_id,
+            etag,
+        })
     }
 
-    /// Sends the request, and checks the status and headers of the response.
+    /// Sends the request, and checks the status and headers of the response. Returns `None` if the flow must request its
+    /// first page instead.
     pub(crate) async fn open(
         &self,
         client: &HttpClient,
         call: ConnectionAttempt,
         timeout: Duration,
-    ) -> Result<Box<dyn Source>, Reason> {
+    ) -> Result<Option<Box<dyn Source>>, Reason> {
         let (is_polled, is_finite) = (self.http.every.is_some(), self.document.source.finite);
+        let is_absent = |status| pages::is_absent(status, self.http, self.names);
+        let starts_over = |status| self.http.rescan && self.may_have_expired(status) && !is_absent(status);
         let is_accepted = |status| match status {
             StatusCode::OK | StatusCode::NO_CONTENT => true,
             StatusCode::NOT_MODIFIED => !is_finite,
-            _ => false,
+            _ => starts_over(status) || is_absent(status),
         };
         let (head, body) = self.send(client, &call, timeout, is_accepted).await?.into_parts();
+        if starts_over(head.status) {
+            return Ok(None);
+        }
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let is_chunked = header(TRANSFER_ENCODING).is_some_and(|it| it.to_ascii_lowercase().ends_with("chunked"));
         let meaning = match (is_finite, body.length().is_some() || is_chunked) {
@@ -140,15 +169,20 @@ impl<'d> Get<'d> {
         };
         let compression = if head.status == StatusCode::OK { self.compression(&head.headers)? } else { None };
         let decompressor = compression.map(|format| Box::new(Decompressor::for_feed(format, &self.document.codec)));
+        let items = self.document.codec.each().and_then(|it| it.steps().next()).map(|step| step.pointer);
+        let (is_absent, max_bytes) = (is_absent(head.status), self.document.codec.max_message() as usize);
         let framing = match head.status {
-            StatusCode::OK => match self.http.next_link() {
-                Some(link) => {
-                    let base = head.extensions.get::<Uri>().unwrap_or(&self.uri);
-                    let page = LinkedPage::new(link, &head.headers, [&self.uri, base], self.names, self.secrets);
-                    let page = page.map_err(|why| self.failed(&why))?;
-                    Framing::Page { gathered: Vec::new(), max_bytes: self.document.codec.max_message() as usize, page }
+            status if status == StatusCode::OK || is_absent => match (self.http.next.as_deref(), items) {
+                (Some(next), Some(items)) => {
+                    let uris = [&self.first, &self.uri, head.extensions.get::<Uri>().unwrap_or(&self.uri)];
+                    let page = LinkedPage::new((self.http, next), items, &head.headers, uris, self.names, self.secrets);
+                    let mut page = page.map_err(|why| self.failed(&why))?;
+                    page.is_absent = is_absent;
+                    Framing::Page { gathered: Vec::new(), max_bytes, page }
                 }
-                None => self.framing(&head.headers, meaning)?,
+                (None, Some(items)) if is_absent => Framing::Message { gathered: pages::empty_page(items), max_bytes },
+                _ if is_absent => Framing::Lines,
+                _ => self.framing(&head.headers, meaning)?,
             },
             StatusCode::NO_CONTENT if self.http.events && !is_polled && !is_finite => {
                 return Err(Reason {
@@ -168,17 +202,21 @@ impl<'d> Get<'d> {
         let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
         let etag = if is_unchanged { self.etag } else { header(ETAG) };
         // The last page can gain a `Link` header while its body stays the same.
-        let is_tagged = is_polled && !self.http.events && self.http.next_link() != Some(NextLink::Header);
+        let is_tagged = is_polled && !self.http.events && !self.http.next.as_deref().is_some_and(NextPage::is_header);
         let etag = etag.filter(|_| is_tagged).map(Box::from);
         // An event stream is always UTF-8.
         let charset = header(CONTENT_TYPE).and_then(charset).filter(|_| !self.http.events);
         let transcoder = charset.filter(|it| !it.is_ascii_compatible() && !self.document.codec.reads_raw_bytes());
         let transcoder = transcoder.map(|it| Box::new(it.new_decoder()));
         let charset = charset.filter(|it| it.is_ascii_compatible());
-        let unread_page = next_link::unfollowed(self.document, self.http, &self.uri, &head.headers);
-        let problem =
-            (unread_page.is_some() || !is_unchanged).then(|| (Code::NextPageUnread, unread_page.map(Box::from)));
-        Ok(Box::new(ResponseBody {
+        let unread_page = unread_pages::unfollowed(self.document, self.http, &self.uri, &head.headers);
+        let needs_check = unread_page.is_none() && !matches!(framing, Framing::Lines | Framing::Events(_));
+        let check = needs_check.then(|| BodyCheck::of(self.document, self.http, &self.uri, &head.headers)).flatten();
+        let is_decided = !is_unchanged && check.is_none() && !matches!(framing, Framing::Page { .. });
+        let problem = (unread_page.is_some() || is_decided).then(|| (Code::NextPageUnread, unread_page.map(Box::from)));
+        Ok(Some(Box::new(ResponseBody {
+            check,
+            has_started_over: self.has_started_over,
             body,
             decompressor,
             framing,
@@ -194,7 +232,12 @@ impl<'d> Get<'d> {
             charset,
             transcoder,
             checks_byte_order_mark: !self.http.events && !self.document.codec.reads_raw_bytes(),
-        }))
+        })))
+    }
+
+    /// True if `status` can mean that the link or the cursor in this request has expired.
+    fn may_have_expired(&self, status: StatusCode) -> bool {
+        self.http.has_pages() && !self.names.position.is_empty() && EXPIRED_PAGE_STATUSES.contains(&status.as_u16())
     }
 
     /// Sends the request, and returns a successful response without interpreting its body.
@@ -248,7 +291,11 @@ impl<'d> Get<'d> {
         let quote = if may_quote { error_body::start(&head.headers, body).await } else { Vec::new() };
         // The response may be the proxy's own.
         let route = self.proxy.as_ref().map(|proxy| format!(" (through {proxy})")).unwrap_or_default();
-        Err(self.failed(&format!("responded with {}{route}", rejection.describe(quote))))
+        let hint = match self.may_have_expired(head.status) {
+            true => "; if the stored link or cursor has expired, set `rescan: true`",
+            false => "",
+        };
+        Err(self.failed(&format!("responded with {}{route}{hint}", rejection.describe(quote))))
     }
 
     /// Follows redirects and returns the final response, with its URL as an extension. After a redirect to another

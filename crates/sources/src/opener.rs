@@ -377,9 +377,7 @@ impl Sources {
                 self.with_timeout(opening).await?.await
             }
             Some(SourceKind::Http(http)) => {
-                let get = Get::new(document, http, &values, &secrets, etag)?;
-                let call = self.turn(call, &get.address, document).await;
-                Box::pin(get.open(&self.http, call, self.timeout_after)).await
+                Box::pin(self.request(document, http, Attempt { values, secrets: secrets.clone(), call }, etag)).await
             }
             Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest, converter.clone())),
             Some(SourceKind::Exec(command)) => {
@@ -407,6 +405,28 @@ impl Sources {
         };
         // A saver guards the source itself, because it knows further secrets.
         Ok(with_converter(if has_saver { source? } else { secrets.guard(source?) }, converter))
+    }
+
+    /// Sends the request of an `http` source. With `rescan`, requests the first page if the server refuses a later one.
+    async fn request(
+        &self,
+        document: &Document,
+        http: &HttpSource,
+        Attempt { mut values, secrets, mut call }: Attempt,
+        mut etag: Option<&str>,
+    ) -> Result<Box<dyn Source>, Reason> {
+        let mut has_started_over = false;
+        loop {
+            let mut get = Get::new(document, http, &values, &secrets, etag.take())?;
+            get.has_started_over = has_started_over;
+            let call = self.turn(call.take(), &get.address, document).await;
+            if let Some(source) = Box::pin(get.open(&self.http, call, self.timeout_after)).await? {
+                return Ok(source);
+            }
+            has_started_over = true;
+            values.set_position(None);
+            add_time_and_signatures(&mut values, document, &secrets, SystemTime::now())?;
+        }
     }
 
     async fn start_download(

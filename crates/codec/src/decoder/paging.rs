@@ -1,6 +1,6 @@
 //! Decides whether another page follows a response, by the `has_more` condition or the link of an `http` source.
 
-use tenure_document::flow::spec::{HttpSource, NextLink, Spec, Values};
+use tenure_document::flow::spec::{HttpSource, Spec, Values};
 use tenure_flow_rules::supervisor::PageOutcome;
 
 use super::{
@@ -16,6 +16,10 @@ pub(super) struct MorePages {
     follows_links: bool,
     /// The link that the source has announced for the next message.
     link: Option<String>,
+    /// Whether that link is where the next poll starts, so that the message is the last page.
+    is_poll_start: bool,
+    rescans: bool,
+    ends_at_empty_page: bool,
     /// The accepted values. `None` accepts any value except `null`, `false` and an empty string.
     values: Option<Values>,
     /// The result for the last page of the current response.
@@ -33,6 +37,13 @@ pub(super) struct PageContent {
 }
 
 impl FrameDecoder {
+    /// Announces that the next message is the last page, and that the next poll starts at `link`.
+    pub fn poll_start(&mut self, link: &[u8]) {
+        if let Some(pages) = &mut self.records.pages {
+            pages.is_poll_start = pages.announce_link(&String::from_utf8_lossy(link));
+        }
+    }
+
     /// Returns what the current response says about the next page.
     pub fn page(&self) -> PageOutcome {
         let empty_pages = self.records.pages.as_ref().map_or(0, |pages| pages.empty_pages);
@@ -43,16 +54,17 @@ impl FrameDecoder {
 impl MorePages {
     pub(super) fn of(spec: &Spec) -> Option<Box<MorePages>> {
         let http = spec.source.get::<HttpSource>().filter(|http| http.has_pages())?;
-        let pointer = match http.next_link() {
-            Some(NextLink::Body(pointer)) => Some(pointer),
-            Some(NextLink::Header) | None => http.has_more.as_ref().map(|condition| condition.pointer()),
-        };
+        let tested = http.has_more.as_ref().map(|condition| condition.pointer());
+        let pointer = tested.or_else(|| http.next.as_ref()?.pointer());
         let place = pointer.map(|pointer| PointerTree::of(pointer, ValueTarget::Position));
         let values = http.has_more.as_ref().and_then(|condition| condition.is.clone());
         Some(Box::new(MorePages {
             place,
             follows_links: http.next.is_some(),
             link: None,
+            is_poll_start: false,
+            rescans: http.rescan,
+            ends_at_empty_page: http.until.is_some(),
             values,
             has_more: None,
             empty_pages: 0,
@@ -60,7 +72,13 @@ impl MorePages {
     }
 
     pub(super) fn start_response(&mut self) {
-        (self.has_more, self.link) = (None, None);
+        (self.has_more, self.link, self.is_poll_start) = (None, None, false);
+    }
+
+    /// Returns the empty position if the flow must return to the first page after the current one.
+    pub(super) fn restart(&self) -> Option<Mark<'static>> {
+        let is_due = self.rescans && self.has_more == Some(false) && !self.is_poll_start;
+        is_due.then(|| Mark { kind: PositionKind::Text, text: "".into() })
     }
 
     /// Keeps a position as the cursor of the next message. Returns false if the source does not follow links.
@@ -89,7 +107,8 @@ impl MorePages {
         let value = raw.and_then(plain);
         self.empty_pages = if content.has_records { 0 } else { self.empty_pages.saturating_add(1) };
         self.has_more = Some(match &self.values {
-            None if self.follows_links => content.has_cursor,
+            _ if self.ends_at_empty_page && !content.has_records => false,
+            None if self.follows_links => content.has_cursor && !self.is_poll_start,
             None => value.is_some_and(|value| !value.is_empty() && value != "false"),
             // If the tested value is missing, its pointer may be wrong. Follow the cursor, so that no page is lost.
             Some(values) => {

@@ -176,7 +176,7 @@ impl Records {
                 }
             }
         }
-        let Reading { batch, mut decoded, stop, last_mark, expects_position, is_page, has_cursor, .. } = reading;
+        let Reading { batch, mut decoded, stop, mut last_mark, expects_position, is_page, has_cursor, .. } = reading;
         let must_read_again = self.repeats.order.as_ref().is_some_and(|repeats| repeats.must_read_again());
         let needs_search = self.repeats.needs_search();
         if stop.is_some() || must_read_again || needs_search {
@@ -210,6 +210,7 @@ impl Records {
         if let (Some(pages), Some(is_page)) = (&mut self.pages, is_page) {
             let has_records = decoded.records() > decoded.repeated;
             pages.note(json, PageContent { is_page: is_page || last_mark.is_some(), has_records, has_cursor });
+            last_mark = pages.restart().or(last_mark);
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         if self.notes_message_ends && decoded.rows > 0 {

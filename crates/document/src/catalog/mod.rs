@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{choice::TemplateChoice, placeholder::TemplatePiece, template::TemplateValue};
 use crate::{
-    flow::spec::{HasSecrets, Secret, Span, SpecProblem, Values},
+    flow::spec::{HasSecrets, NextPage, Secret, Span, SpecProblem, Values},
     id::CatalogName,
 };
 
@@ -176,6 +176,10 @@ pub struct HttpRows {
     /// incomplete. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paged: Option<bool>,
+    /// How to find the next page of a JSON response, as in the `http` source. An empty page ends the list. Default:
+    /// Tenure follows the `Link` header and the usual fields for a next page's URL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<Box<NextPage>>,
 }
 
 /// Reads a catalog's rows from a file. To update the file, write a new one and rename it into place.
@@ -305,7 +309,11 @@ impl CatalogDocument {
             add("split.max", "must be at least 1".to_owned());
         }
         let pointers = match &self.from {
-            RowSource::Http(HttpRows { url, items, item, .. }) => {
+            RowSource::Http(HttpRows { url, items, item, next, paged, .. }) => {
+                next.iter().flat_map(|next| next.problems("from.http.next")).for_each(|it| add(&it.path, it.message));
+                if next.is_some() && *paged == Some(false) {
+                    add("from.http.next", "cannot be combined with `paged: false`; remove one of them".to_owned());
+                }
                 match url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")) {
                     None => add("from.http.url", "must start with http:// or https://".to_owned()),
                     Some(rest) if rest.split(['/', '?']).next().is_some_and(|host| host.contains('@')) => {

@@ -92,9 +92,12 @@ impl Leftovers {
 /// Terminates the flow because its feed is complete. The transaction commits only if the stored flow is still at the
 /// revision that the holder was running.
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision, left: Leftovers) -> Txn {
-    let detail = left.unread_page.map(|page| format!("only the first page was stored: {}", page.detail));
-    let ended = match detail {
-        Some(detail) => order.flow.ended_incomplete(Reason::new(Code::Incomplete, detail)),
+    let page = left.unread_page.map(|page| (page.code, format!("only the first page was stored: {}", page.detail)));
+    let ended = match page {
+        Some((Code::NextPageLikely, detail)) => {
+            Flow { left_unread: Some(Box::new(Reason::new(Code::Completed, detail))), ..order.flow.completed() }
+        }
+        Some((_, detail)) => order.flow.ended_incomplete(Reason::new(Code::Incomplete, detail)),
         None => order.flow.completed(),
     };
     replace_flow(flow, order, revision, &Flow { left_rejected: left.rejected, ..ended })

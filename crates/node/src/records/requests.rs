@@ -12,7 +12,7 @@ use tenure_control::{
     },
 };
 use tenure_document::{
-    flow::{Document, guarantees::stops_on_lease_loss, spec::HttpSource},
+    flow::{Document, guarantees::stops_on_lease_loss, reason::Code, spec::HttpSource},
     id::{FlowId, NodeName, Revision},
 };
 use tenure_flow_rules::scope::ScopeHistory;
@@ -177,7 +177,9 @@ pub fn changed(
         }
         FlowChange::Suspend { force } => Ok(stopped(seen, Desired::Suspended, *force)),
         // The user accepts the unread page, which does not make the feed complete.
-        FlowChange::Terminate { force } if existing.left_unread.is_some() => {
+        FlowChange::Terminate { force }
+            if existing.left_unread.as_ref().is_some_and(|it| it.code != Code::Completed) =>
+        {
             let flow = stopped(seen, Desired::Terminated, *force).unwrap_or_else(|| existing.clone());
             Ok(Some(Flow { completed: false, left_unread: None, ..flow }))
         }

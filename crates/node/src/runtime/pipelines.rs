@@ -54,7 +54,8 @@ impl Table {
     /// Keeps the counters and the facts of a pipeline that was removed from the table.
     fn retire(&mut self, flow: &FlowId, pipeline: &Running, exit: Option<&Exit>) {
         self.ended.add(&pipeline.gauge);
-        let unread_page = pipeline.gauge.warnings().into_iter().find(|it| it.code == Code::NextPageUnread);
+        let is_about_pages = |it: &Reason| matches!(it.code, Code::NextPageUnread | Code::NextPageLikely);
+        let unread_page = pipeline.gauge.warnings().into_iter().find(is_about_pages);
         let is_finished = matches!(exit, Some(Exit::Finished));
         match Leftovers::new(pipeline.gauge.left_rejected(), unread_page.filter(|_| is_finished)) {
             Some(leftovers) => self.leftovers.insert(flow.clone(), leftovers),

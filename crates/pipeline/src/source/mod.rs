@@ -127,6 +127,8 @@ pub struct Ending {
     pub is_complete: bool,
     /// The server reported that nothing has changed since the previous response (304).
     pub is_unchanged: bool,
+    /// The server refused the requested page, so the response is the first page.
+    pub has_started_over: bool,
     /// The delay that an event stream asked clients to wait before each reconnect.
     pub retry: Option<Duration>,
     /// The `ETag` of a complete response to a poll.
@@ -161,6 +163,9 @@ pub enum End {
     /// The bytes are not data, but a position that arrived without a record. For a source that follows links, they are
     /// the link of the page that comes next in the feed, which is stored only together with that page.
     Position,
+    /// Like the link of [`End::Position`], but the page that follows is the last one, and the next poll starts at the
+    /// link.
+    PollStart,
 }
 
 /// The result of [`Opener::converter`].

@@ -13,8 +13,9 @@ use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
 use tenure_pipeline::source::{Chunk, End, Ending, ProblemChange, Source, SourceReport};
 
 use super::{
-    pages::LinkedPage,
+    pages::{LinkedPage, PageEnd},
     sniff::{is_html_page, is_indented_json, is_line_ending},
+    unread_pages::BodyCheck,
 };
 use crate::{events::Events, saved::KeptLogin};
 
@@ -31,6 +32,10 @@ pub(super) struct ResponseBody {
     pub(super) meaning: BodyEnd,
     /// The effect of this response on the flow's problems, until it has been reported.
     pub(super) problem: Option<ProblemChange>,
+    /// Present if the body can show that the flow misses pages.
+    pub(super) check: Option<Box<BodyCheck>>,
+    /// See [`Ending::has_started_over`].
+    pub(super) has_started_over: bool,
     /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
     pub(super) call: ConnectionAttempt,
@@ -123,10 +128,12 @@ impl Source for ResponseBody {
                     decompressor.finish().map_err(corrupt)?;
                 }
                 self.framing.accept_as_data(take).map_err(unusable)?;
-                if let Framing::Page { gathered, page, .. } = &mut self.framing
-                    && let Some(link) = page.next_position(gathered).map_err(unusable)?
-                {
-                    take(Chunk { bytes: link.as_bytes(), end: End::Position });
+                if let Framing::Page { gathered, page, .. } = &mut self.framing {
+                    let PageEnd { position, warning } = page.finish(gathered).map_err(unusable)?;
+                    position.into_iter().for_each(|(link, end)| take(Chunk { bytes: link.as_bytes(), end }));
+                    self.problem = Some((Code::NextPageUnread, warning.map(Box::from)));
+                } else if let Some(check) = self.check.take() {
+                    self.problem = Some((check.code, check.finish(self.framing.gathered()).map(Box::from)));
                 }
                 self.login.iter().for_each(|login| login.confirm());
                 self.has_ended = self.meaning != BodyEnd::Unproven;
@@ -177,6 +184,7 @@ impl Source for ResponseBody {
         Ending {
             is_complete: self.has_ended,
             is_unchanged: self.is_unchanged,
+            has_started_over: self.has_started_over,
             retry,
             etag: self.etag.clone().filter(|_| self.has_ended),
         }
@@ -194,6 +202,14 @@ fn transcoded(decoder: &mut encoding_rs::Decoder, bytes: &[u8]) -> String {
 }
 
 impl Framing {
+    /// Returns the body if it is read as one message.
+    fn gathered(&self) -> &[u8] {
+        match self {
+            Framing::Message { gathered, .. } | Framing::MaybeMessage { gathered, .. } => gathered,
+            Framing::Lines | Framing::Events(_) | Framing::Page { .. } | Framing::MaybeHtml { .. } => &[],
+        }
+    }
+
     fn read(&mut self, bytes: &[u8], take: &mut dyn FnMut(Chunk<'_>)) -> Result<(), String> {
         match self {
             Framing::Lines => take(Chunk { bytes, end: End::Open }),

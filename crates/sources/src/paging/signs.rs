@@ -1,22 +1,22 @@
 //! Detects from an HTTP response whether its list has more pages.
 //!
-//! If the first page were mistaken for the complete list, the catalog would remove the running flows of all later
-//! pages. So whenever a response indicates more pages, either the next page is fetched or the read fails.
+//! If the first page were mistaken for the complete list, a catalog would remove the running flows of all later pages.
+//! So whenever a response indicates more pages, either the next page is fetched or the read fails. A flow only warns,
+//! and ignores the signs that ordinary records can have too.
 //!
 //! Error messages name a field but never quote its value, because page tokens and URLs may be secret.
 
 use hyper::{HeaderMap, header::CONTENT_RANGE};
 use serde_json::value::RawValue;
 use tenure_codec::list::{at_pointer, elements, members};
+use tenure_document::flow::spec::{ListedLink, NextPage, Value, Values};
 use url::Url;
 
-use super::link_header::next_link;
+use super::{MAX_LINKS, UnreadableLink, next_link};
 
 /// Maximum depth to which nested objects are searched for paging fields, such as `meta.pagination.links.next`. The
 /// search starts at each object that encloses the list.
 const MAX_DEPTH: usize = 3;
-/// Maximum number of elements of a `links` array that are inspected.
-const MAX_LINKS: usize = 100;
 
 /// What a response field or header says about paging.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,11 +40,33 @@ enum Meaning {
     IsLast,
     RowCount,
     PageCount,
+    /// The URL at which the next poll starts.
+    NextPoll,
+    /// The offset of this page.
+    Offset,
+    /// The number of this page.
+    PageNumber,
+    PageSize,
+}
+
+/// A kind of field in a body, whose JSON pointer [`PagingInfo::pointer_to`] returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PagingField {
+    /// A flag that says that there are more rows.
+    HasMore,
+    /// The token of the next page.
+    Token,
+    /// The URL at which the next poll starts.
+    NextPoll,
+    /// The offset of this page.
+    Offset,
+    /// The number of this page.
+    PageNumber,
 }
 
 /// The field and header names that each [`Meaning`] is recognised by. Names are in lower case, with characters such as
 /// `_` and `-` removed.
-const NAMES: [(Meaning, &str); 10] = [
+const NAMES: [(Meaning, &str); 14] = [
     (
         Meaning::Container,
         "meta metadata responsemetadata paging pagination pager page pageinfo pagemeta pagecontext links link cursors \
@@ -68,7 +90,7 @@ const NAMES: [(Meaning, &str); 10] = [
          morerecords moreavailable moreitemsincollection remainingitemcount",
     ),
     (Meaning::IsTruncated, "truncated istruncated incompleteresults"),
-    (Meaning::IsLast, "last islast islastpage done"),
+    (Meaning::IsLast, "last islast islastpage done endofstream"),
     (
         Meaning::RowCount,
         "total count totalcount totalitems totalresults totalelements totalrecords totalrows totalsize totalentries \
@@ -76,6 +98,10 @@ const NAMES: [(Meaning, &str); 10] = [
          numresults",
     ),
     (Meaning::PageCount, "totalpages pagecount totalpagecount numpages pages lastpage"),
+    (Meaning::NextPoll, "deltalink"),
+    (Meaning::Offset, "skip startat startindex"),
+    (Meaning::PageNumber, "currentpage pagenumber"),
+    (Meaning::PageSize, "limit perpage pagesize maxresults"),
 ];
 /// Vendor and vocabulary prefixes that a name may have, as in `X-WP-Total` or `@odata.nextLink`.
 const PREFIXES: [&str; 8] = ["", "x", "xwp", "xms", "xpagination", "pagination", "odata", "hydra"];
@@ -93,6 +119,8 @@ fn meaning_of(name: &str) -> Option<Meaning> {
 struct StatedCount {
     number: u64,
     place: String,
+    /// Whether the field is a plain `total` or `count` beside the list, which may be a price or a quantity.
+    is_vague: bool,
 }
 
 /// The paging fields found in one response. Each `String` names a field for use in error messages, such as "the field
@@ -105,19 +133,28 @@ pub struct PagingInfo {
     token: Option<String>,
     cursor: Option<String>,
     /// Whether a flag such as `has_more` marks this as the last page.
-    is_flagged_last: bool,
+    pub(crate) is_flagged_last: bool,
     /// Whether the response has a next-page field whose value is empty.
     has_empty_next: bool,
     rows: Option<StatedCount>,
     pages: Option<StatedCount>,
+    /// Whether the response has an offset, a page number or a page size.
+    has_window: bool,
+    pub(super) header_link: Option<Result<Url, UnreadableLink>>,
+    /// The setting that finds `next_url`, if one can.
+    link_setting: Option<NextPage>,
+    pointers: Vec<(PagingField, String)>,
 }
 
 impl PagingInfo {
     /// Collects the paging information in the headers of the response from `url`.
     pub fn of_headers(headers: &HeaderMap, url: &Url) -> PagingInfo {
-        let mut signs = PagingInfo::default();
-        match next_link(headers, url) {
-            Some(Ok(link)) => signs.note(Meaning::NextUrl, "the header link".to_owned(), link.as_str()),
+        let mut signs = PagingInfo { header_link: next_link(headers, url), ..PagingInfo::default() };
+        match signs.header_link.clone() {
+            Some(Ok(link)) => {
+                signs.note(Meaning::NextUrl, "the header link".to_owned(), link.as_str());
+                signs.link_setting = Some(NextPage::Link("link".into()));
+            }
             Some(Err(_)) => signs.more = Some("the header link, which is malformed,".to_owned()),
             None => (),
         }
@@ -137,10 +174,9 @@ impl PagingInfo {
     pub fn read_body(&mut self, body: &RawValue, items: &str) {
         for (end, _) in items.match_indices('/') {
             let (outer, inner) = (&items[..end], items[end + 1..].split('/').next().unwrap_or_default());
-            let path = outer.split('/').skip(1).map(|part| format!("{part}.")).collect::<String>();
             let fields = at_pointer(body, outer).and_then(members).unwrap_or_default();
             for (name, value) in fields.iter().filter(|(name, _)| *name != inner) {
-                self.read_field(&path, name, value, MAX_DEPTH);
+                self.read_field(outer, name, value, MAX_DEPTH);
             }
         }
     }
@@ -154,14 +190,8 @@ impl PagingInfo {
         let mut next = url
             .join(written)
             .map_err(|error| incomplete_list_error(&format!("{place} is not a valid URL ({error})")))?;
-        if next.origin() != url.origin() {
-            let origin = next.origin().ascii_serialization();
-            return Err(incomplete_list_error(&format!(
-                "{place} points to {origin}, but Tenure only follows links within the same origin"
-            )));
-        }
         next.set_fragment(None);
-        Ok(Some(next))
+        within_origin(next, url, place).map(Some)
     }
 
     /// Keeps the highest row and page totals that any page has reported. If a list shrinks while it is being read, a
@@ -186,8 +216,16 @@ impl PagingInfo {
                 "{place} indicates more rows, but there is no URL for the next page"
             )));
         }
+        self.check_totals(rows, pages)
+    }
+
+    /// Checks that a list has as many rows and pages as its responses have stated.
+    ///
+    /// # Errors
+    /// Fails if it has fewer.
+    pub fn check_totals(&self, rows: usize, pages: usize) -> Result<(), String> {
         for (stated, read, unit) in [(&self.rows, rows, "rows"), (&self.pages, pages, "pages")] {
-            if let Some(StatedCount { number, place }) = stated.as_ref().filter(|it| it.number > read as u64) {
+            if let Some(StatedCount { number, place, .. }) = stated.as_ref().filter(|it| it.number > read as u64) {
                 let why = format!("{place} counts {number} {unit}, but the list ended after {read}");
                 return Err(if pages > 1 {
                     format!("{why}; the list may have changed while it was being read")
@@ -199,19 +237,80 @@ impl PagingInfo {
         Ok(())
     }
 
-    fn read_field(&mut self, path: &str, name: &str, value: &RawValue, depth: usize) {
+    /// Names the field or header which shows that a response with `rows` rows is only one page of several.
+    pub fn unread_page(&self, rows: usize) -> Option<&str> {
+        let has_more_rows = |it: &&StatedCount| it.number > rows as u64 && (self.has_window || !it.is_vague);
+        let count = self.rows.as_ref().filter(has_more_rows).or(self.pages.as_ref().filter(|it| it.number > 1));
+        let weaker = self.token.as_ref().or(count.map(|it| &it.place)).filter(|_| !self.marks_last(None));
+        self.link_place().or(self.more.as_deref()).or(weaker.map(String::as_str))
+    }
+
+    /// Names the field or header that has the URL of a next page.
+    pub fn link_place(&self) -> Option<&str> {
+        self.next_url.as_ref().map(|(place, _)| place.as_str())
+    }
+
+    /// Returns the value of `next` that follows the response's link.
+    pub fn link_setting(&self) -> Option<&NextPage> {
+        self.link_setting.as_ref()
+    }
+
+    /// Returns the JSON pointer to a field of the body.
+    pub fn pointer_to(&self, field: PagingField) -> Option<&str> {
+        self.pointers.iter().find(|(kind, _)| *kind == field).map(|(_, pointer)| pointer.as_str())
+    }
+
+    /// True if the response says that it is the last page. `number` is the number of its page, if that is known.
+    pub(super) fn marks_last(&self, number: Option<u64>) -> bool {
+        let is_final_number = self.pages.as_ref().zip(number).is_some_and(|(pages, number)| number >= pages.number);
+        (self.is_flagged_last || self.has_empty_next || is_final_number) && !self.announces_more()
+    }
+
+    /// True if the response has a link or a flag for a next page.
+    pub fn announces_more(&self) -> bool {
+        self.more.is_some() || self.next_url.is_some()
+    }
+
+    /// True if the response has a field that a page would have, but an error would not.
+    pub fn describes_page(&self) -> bool {
+        self.marks_last(None) || self.has_window || self.rows.is_some() || self.pages.is_some()
+    }
+
+    /// Reads the member `name` of the object at the JSON pointer `outer`.
+    fn read_field(&mut self, outer: &str, name: &str, value: &RawValue, depth: usize) {
         let Some(meaning) = meaning_of(name) else { return };
-        let place = format!("the field {path}{name}");
+        let pointer = format!("{outer}/{}", name.replace('~', "~0").replace('/', "~1"));
+        let (place, had_link) = (format!("the field {}", pointer[1..].replace('/', ".")), self.next_url.is_some());
+        let mut setting = None;
         if let Some(text) = scalar(value) {
-            // A numeric offset is the start of this page, not a cursor for the next one.
-            if !(name.eq_ignore_ascii_case("offset") && text.parse::<u64>().is_ok()) {
-                self.note(meaning, place, &text);
-            }
+            let meaning = match meaning {
+                // A numeric offset is the start of this page, not a cursor for the next one.
+                Meaning::Cursor if name.eq_ignore_ascii_case("offset") && text.parse::<u64>().is_ok() => {
+                    Meaning::Offset
+                }
+                Meaning::Container if name.eq_ignore_ascii_case("page") => Meaning::PageNumber,
+                meaning => meaning,
+            };
+            self.note(meaning, place.clone(), &text);
+            let is_vague = depth == MAX_DEPTH && ["total", "count"].iter().any(|it| name.eq_ignore_ascii_case(it));
+            self.rows.iter_mut().filter(|rows| rows.place == place).for_each(|rows| rows.is_vague = is_vague);
+            let field = match meaning {
+                Meaning::HasMore => Some(PagingField::HasMore),
+                Meaning::NextPoll => Some(PagingField::NextPoll),
+                Meaning::Offset => Some(PagingField::Offset),
+                Meaning::PageNumber => Some(PagingField::PageNumber),
+                _ => [&self.token, &self.cursor].contains(&&Some(place)).then_some(PagingField::Token),
+            };
+            self.pointers.extend(field.map(|field| (field, pointer.clone())));
+            setting = Some(NextPage::Link(pointer.into()));
         } else if let Some(links) = elements(value.get(), MAX_LINKS) {
-            let is_next =
-                |link: &&RawValue| member(link, &["rel", "relation"]).is_some_and(|it| it.eq_ignore_ascii_case("next"));
-            match (meaning, links.iter().copied().find(is_next)) {
-                (Meaning::Container, Some(link)) => self.note_link_object(place, link),
+            let relation = |link| member(link, &["rel", "relation"]).filter(|(_, it)| it.eq_ignore_ascii_case("next"));
+            match (meaning, links.iter().find_map(|link| Some((*link, relation(link)?)))) {
+                (Meaning::Container, Some((link, (key, relation)))) => {
+                    let conditions = [(format!("/{key}"), Values::One(Value::Text(relation)))].into();
+                    let listed = |at| ListedLink { array: pointer, conditions, at: format!("/{at}") };
+                    setting = self.note_link_object(place, link).map(listed).map(NextPage::Listed);
+                }
                 (Meaning::Next | Meaning::NextToken, _) if !links.is_empty() => self.token = Some(place),
                 _ => (),
             }
@@ -219,32 +318,36 @@ impl PagingInfo {
             let fields = members(value).unwrap_or_default();
             match meaning {
                 _ if fields.is_empty() => (),
-                Meaning::Next | Meaning::NextUrl => self.note_link_object(place, value),
-                Meaning::NextToken => self.token = Some(place),
-                Meaning::RowCount => self.note(meaning, place, &member(value, &["value"]).unwrap_or_default()),
-                _ if depth == 0 => (),
-                _ => {
-                    let path = format!("{path}{name}.");
-                    fields.iter().for_each(|(name, value)| self.read_field(&path, name, value, depth - 1));
+                Meaning::Next | Meaning::NextUrl => {
+                    let at = self.note_link_object(place, value);
+                    setting = at.map(|at| NextPage::Link(format!("{pointer}/{at}").into()));
                 }
+                Meaning::NextToken => self.token = Some(place),
+                Meaning::RowCount => self.note(meaning, place, &member(value, &["value"]).unwrap_or_default().1),
+                _ if depth == 0 => (),
+                _ => return fields.iter().for_each(|(name, value)| self.read_field(&pointer, name, value, depth - 1)),
             }
+        }
+        if !had_link && self.next_url.is_some() {
+            self.link_setting = setting;
         }
     }
 
-    /// Records the link in an object that describes the next page, such as `{ "href": .. }`.
-    fn note_link_object(&mut self, place: String, link: &RawValue) {
-        match member(link, &["href", "url", "uri", "link"]) {
-            Some(url) => self.note(Meaning::NextUrl, place, &url),
-            None => self.token = Some(place),
-        }
+    /// Records the link in an object that describes the next page, such as `{ "href": .. }`. Returns its key.
+    fn note_link_object(&mut self, place: String, link: &RawValue) -> Option<&'static str> {
+        let Some((key, url)) = member(link, &["href", "url", "uri", "link"]) else {
+            self.token = Some(place);
+            return None;
+        };
+        self.note(Meaning::NextUrl, place, &url);
+        Some(key)
     }
 
     fn note(&mut self, meaning: Meaning, place: String, text: &str) {
         let text = text.trim();
         let is_false = text.eq_ignore_ascii_case("false");
         let is_empty = is_false || ["", "0", "-1", "null"].contains(&text);
-        let is_url = text.contains("://") || text.contains('?') || text.starts_with('/');
-        let count = || text.parse().ok().map(|number| StatedCount { number, place: place.clone() });
+        let count = || text.parse().ok().map(|number| StatedCount { number, place: place.clone(), is_vague: false });
         match meaning {
             Meaning::RowCount => self.rows = self.rows.take().max(count()),
             Meaning::PageCount => self.pages = self.pages.take().max(count()),
@@ -253,33 +356,52 @@ impl PagingInfo {
             Meaning::IsTruncated if is_empty => (),
             Meaning::HasMore | Meaning::IsTruncated => self.more = Some(place),
             Meaning::NextUrl | Meaning::Next | Meaning::NextToken if is_empty => self.has_empty_next = true,
-            Meaning::Next if !is_url => self.token = Some(place),
+            Meaning::Next if !is_url(text) => self.token = Some(place),
             Meaning::NextUrl | Meaning::Next => self.next_url = self.next_url.take().or(Some((place, text.to_owned()))),
             Meaning::NextToken => self.token = Some(place),
             Meaning::Cursor if !is_empty => self.cursor = Some(place),
-            Meaning::Cursor | Meaning::IsLast | Meaning::Container => (),
+            Meaning::Offset | Meaning::PageNumber | Meaning::PageSize => self.has_window = true,
+            Meaning::Cursor | Meaning::IsLast | Meaning::Container | Meaning::NextPoll => (),
         }
     }
+}
+
+/// Returns the link `next` of a list, which `place` has.
+///
+/// # Errors
+/// Fails unless the link has the origin of `url`.
+pub fn within_origin(next: Url, url: &Url, place: &str) -> Result<Url, String> {
+    if next.origin() == url.origin() {
+        return Ok(next);
+    }
+    let origin = next.origin().ascii_serialization();
+    Err(incomplete_list_error(&format!(
+        "{place} points to {origin}, but Tenure only follows links within the same origin"
+    )))
 }
 
 /// Builds the error message for a list that has more pages which cannot be fetched.
 pub fn incomplete_list_error(why: &str) -> String {
     format!(
-        "the response is one page of several: {why}; use a command (`exec`) to fetch all pages, or set \
+        "the response is one page of several: {why}; set `next`, use a command (`exec`) to fetch all pages, or set \
          `paged: false` if the response is complete"
     )
 }
 
+pub(super) fn is_url(text: &str) -> bool {
+    text.contains("://") || text.contains('?') || text.starts_with('/')
+}
+
 /// Returns a JSON scalar as text, or `None` for an array or an object.
-fn scalar(value: &RawValue) -> Option<String> {
+pub(super) fn scalar(value: &RawValue) -> Option<String> {
     let json = value.get();
     (!json.starts_with(['[', '{'])).then(|| serde_json::from_str(json).unwrap_or_else(|_| json.to_owned()))
 }
 
-/// Returns the value, as text, of the first member in `names` that `object` has.
-fn member(object: &RawValue, names: &[&str]) -> Option<String> {
+/// Returns the name and the text of the first member in `names` that `object` has.
+fn member(object: &RawValue, names: &[&'static str]) -> Option<(&'static str, String)> {
     let all = members(object)?;
-    names.iter().find_map(|name| scalar(all.get(*name)?))
+    names.iter().find_map(|name| Some((*name, scalar(all.get(*name)?)?)))
 }
 
 #[cfg(test)]

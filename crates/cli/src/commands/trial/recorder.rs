@@ -165,7 +165,7 @@ impl Recorder {
 
     /// Notes a part of a message that is about to be passed to the codec.
     pub(super) fn piece(&self, Chunk { bytes, end }: Chunk<'_>) {
-        if end != End::Position {
+        if !matches!(end, End::Position | End::PollStart) {
             let recording = &mut *self.recording();
             let room = MAX_MASKED_BYTES.saturating_sub(recording.message.len());
             recording.message.extend(&bytes[..bytes.len().min(room)]);

@@ -89,8 +89,12 @@ impl Document {
 
     /// True if the flow uses one of the [`CLOCK_PLACEHOLDERS`] for the current time.
     pub fn uses_clock(&self) -> bool {
-        let is_clock = |name| CLOCK_PLACEHOLDERS.contains(&name) && !self.params.contains_key(name);
-        self.templates().flat_map(placeholders).any(is_clock)
+        self.templates().flat_map(placeholders).any(|name| self.is_clock(name))
+    }
+
+    /// True if the placeholder `name` depends on the time of the request.
+    pub(super) fn is_clock(&self, name: &str) -> bool {
+        CLOCK_PLACEHOLDERS.contains(&name) && !self.params.contains_key(name)
     }
 
     /// Returns every template of the source and of the parameters.

@@ -141,11 +141,14 @@ impl Connection {
     }
 
     /// Notes how the source has ended.
-    pub(super) fn note_ending(&mut self, Ending { is_complete, retry, etag, .. }: Ending) {
+    pub(super) fn note_ending(&mut self, Ending { is_complete, has_started_over, retry, etag, .. }: Ending) {
         let attempts = &mut self.attempts;
         attempts.is_complete = is_complete;
         attempts.request_mut().retry = retry.unwrap_or(attempts.request().retry);
         attempts.request_mut().etag = etag;
+        if has_started_over {
+            attempts.request_mut().visited.start_over();
+        }
     }
 
     pub(super) fn set_idle_timeout(&mut self, spec: &Spec) {
@@ -203,6 +206,7 @@ pub(super) fn split(
     let defective = |defect| Some(splitter.defective(bytes.into(), defect));
     let single = match end {
         End::Position => return take(FeedEntry::Position(bytes)),
+        End::PollStart => return take(FeedEntry::PollStart(bytes)),
         End::Oversized(length) => defective(FrameDefect::Oversized(length)),
         End::Undecodable(error) => defective(FrameDefect::Undecodable(error.to_string().into())),
         End::Record => splitter.message(bytes),
@@ -217,7 +221,7 @@ pub(super) fn split(
         take(frame);
     }
     match end {
-        End::Open | End::Oversized(_) | End::Undecodable(_) | End::Position => (),
+        End::Open | End::Oversized(_) | End::Undecodable(_) | End::Position | End::PollStart => (),
         End::Broken => splitter.cut_off().into_iter().for_each(take),
         End::Record => splitter.end_message(take),
         End::Closed => splitter.close(take),

@@ -287,6 +287,7 @@ impl Intake {
         match entry {
             FeedEntry::Frame(frame) => return self.decode_frame(frame, parts),
             FeedEntry::Position(text) => return self.decoder.position(text, &mut self.pending),
+            FeedEntry::PollStart(link) => self.decoder.poll_start(link),
             FeedEntry::Arrival(micros) => self.decoder.arrive(Arrival { unix_micros: *micros, metadata: None }),
             FeedEntry::ResponseEnd { .. }
             | FeedEntry::Interrupted(_)

@@ -107,3 +107,33 @@ fn a_paged_list_is_rejected_if_it_has_fewer_rows_than_its_reported_total() {
     assert_eq!(last.check_is_last(4, 2), Ok(()));
     assert!(last.check_is_last(3, 2).unwrap_err().contains("counts 4 rows"));
 }
+
+#[test]
+fn a_flow_warns_only_about_signs_that_ordinary_records_do_not_have() {
+    for (fields, expected) in [
+        (r#""has_more": true"#, Some("the field has_more")),
+        (r#""nextPageToken": "t""#, Some("the field nextPageToken")),
+        (r#""total": 55, "offset": 0"#, Some("the field total")),
+        (r#""meta": {"count": 55}"#, Some("the field meta.count")),
+        (r#""totalResults": 55"#, Some("the field totalResults")),
+        (r#""total": 120, "cursor": "c""#, None),
+        (r#""total": 2, "limit": 10"#, None),
+        (r#""has_more": false, "next_cursor": "c", "total_count": 55"#, None),
+    ] {
+        assert_eq!(with_fields(fields).unread_page(2), expected, "{fields}");
+    }
+}
+
+#[test]
+fn a_link_in_the_body_comes_with_the_setting_that_follows_it() {
+    for (fields, expected) in [
+        (r#""meta": {"links": {"next": {"href": "/2"}}}"#, r#""/meta/links/next/href""#),
+        (r#""@odata.nextLink": "/2""#, r#""/@odata.nextLink""#),
+        (
+            r#""link": [{"relation": "next", "url": "/2"}]"#,
+            r#"{"in":"/link","where":{"/relation":"next"},"at":"/url"}"#,
+        ),
+    ] {
+        assert_eq!(serde_json::to_string(&with_fields(fields).link_setting()).unwrap(), expected);
+    }
+}

@@ -64,6 +64,20 @@ async fn a_polled_response_is_not_stored_again_while_its_etag_is_unchanged() {
 }
 
 #[tokio::test]
+async fn a_finite_flow_completes_with_a_warning_if_the_body_suggests_further_pages() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK\r\ncontent-type: application/json", r#"{"total_count":5000,"items":[{"seq":1}]}"#);
+    });
+    let mut document = polled(&upstream, json!({ "seq": "/seq" }));
+    document["source"] = json!({ "http": { "url": upstream.url("http") }, "finite": true });
+    document["codec"] = json!({ "ndjson": { "each": "/items" } });
+    let node = Node::running(&document).await;
+    node.until("the flow completes", async || node.view().await["reason"]["code"] == "completed").await;
+    node.reports("total_count").await;
+}
+
+#[tokio::test]
 async fn a_flow_that_reads_only_the_first_page_of_a_paginated_response_reports_a_problem() {
     let upstream = Upstream::start(|mut client| {
         client.request();

@@ -68,7 +68,7 @@ impl BinaryFormat {
             ),
             (http.is_some_and(|http| http.events), "cannot be combined with `events`, which are read as JSON"),
             (
-                http.and_then(HttpSource::next_link).is_some(),
+                http.is_some_and(|http| http.next.is_some()),
                 "cannot be combined with `next`; use `has_more` with a cursor",
             ),
             (*self == BinaryFormat::Avro && !has_registry, "avro requires a kafka source with `registry`"),

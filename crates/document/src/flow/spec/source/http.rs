@@ -1,5 +1,6 @@
 //! The `http` source.
 
+mod paging;
 pub(super) mod request_body;
 
 use std::{cmp::Ordering, collections::BTreeMap, time::Duration};
@@ -7,6 +8,7 @@ use std::{cmp::Ordering, collections::BTreeMap, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use self::paging::{CountedUnit, ListedLink, NextPage, PageCounter, PagingEnd};
 use super::{
     Compression, FeedEnd, SourceCapabilities, SourceSettings,
     proxy::{check_proxy, proxy_note},
@@ -16,19 +18,18 @@ use crate::{
     flow::{
         guarantees::Replay,
         spec::{
-            CLOCK_PLACEHOLDERS, Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList,
-            RecordForm, RowField, SOURCE_METHODS, Secret, Span, Text,
-            check::{check_interval, check_method, check_own_certificate, check_pointer, check_reach, check_timeout},
+            Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList, RecordForm, RowField,
+            SOURCE_METHODS, Secret, Span, Text,
+            check::{check_interval, check_method, check_own_certificate, check_reach, check_timeout},
             is_default, placeholders, server_part,
         },
     },
     moment::Rng,
+    version::Release,
 };
 
 /// The shortest default for `supervision.reconnect` of a source that polls.
 const MIN_POLL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-const NEEDS_AN_END: &str =
-    "requires `every` to keep polling after the last page, or `source.finite: true` to complete the flow";
 
 /// A source that reads the response to an HTTP/1.1 request. Up to five redirects are followed. A response with a
 /// `Content-Encoding` of `gzip`, `deflate` or `zstd` is decompressed.
@@ -66,13 +67,27 @@ pub struct HttpSource {
     /// `every`, or completes if the source is `finite`. Default: each response is the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_more: Option<Box<Condition>>,
-    /// Where a page has the URL of the next page: `link` for the `Link` header, or a JSON pointer into the body, such as
-    /// `/paging/next`. The URL is committed with the page's records, as the flow's position. It must have the same
-    /// host and port as `url`. Requires the codec `ndjson` with `each`. Default: links are not followed.
+    /// How to find the next page: `link` for the `Link` header, a JSON pointer to a URL, one link in an array, or an
+    /// offset or a page number. The next page's URL is committed with the records, as the flow's position. It must have
+    /// the same host and port as `url`. Requires the codec `ndjson` with `each`. Default: only one page is read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub next: Option<Box<str>>,
-    /// Whether to ignore a `Link` header that points to a next page. If this is `false` and the flow reads no pages,
-    /// such a link ends a `finite` flow with the reason `incomplete`, and other flows show a notice. Default: `false`.
+    pub next: Option<Box<NextPage>>,
+    /// A JSON pointer to the URL in the last page at which the next poll starts, such as `/@odata.deltaLink`. Requires
+    /// `next`. Default: the next poll continues at the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_poll: Option<Box<str>>,
+    /// Whether each poll starts at the first page, unless `next_poll` finds a URL. Set it if the API returns the newest
+    /// records first, or if its links or cursors expire. The flow also starts again if a later page gets status 400,
+    /// 404, 410 or 422. Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rescan: bool,
+    /// Set `empty_page` if the API announces a next page even after its last record. Default: paging ends only with a
+    /// page that announces no other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<PagingEnd>,
+    /// Whether to ignore signs of further pages, such as a `Link` header or `"has_more": true`. If this is `false` and
+    /// the flow reads no pages, such a sign causes a warning, and a `Link` header ends a `finite` flow with the reason
+    /// `incomplete`. Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ignore_next_link: bool,
     /// Timeout for the response headers once the connection is made, from `1s` to `1h`. Raise it for a long poll, for
@@ -108,19 +123,19 @@ pub struct HttpSource {
     pub reach: Option<Vec<String>>,
 }
 
-/// Where a page has the URL of the next page.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NextLink<'s> {
-    /// In the `Link` header.
-    Header,
-    /// At this JSON pointer in the body.
-    Body(&'s str),
-}
-
 impl HttpSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[],
+        added: &[
+            ("source.http.next.at", Release(0, 5, 0)),
+            ("source.http.next.counts", Release(0, 5, 0)),
+            ("source.http.next.in", Release(0, 5, 0)),
+            ("source.http.next.parameter", Release(0, 5, 0)),
+            ("source.http.next.where", Release(0, 5, 0)),
+            ("source.http.next_poll", Release(0, 5, 0)),
+            ("source.http.rescan", Release(0, 5, 0)),
+            ("source.http.until", Release(0, 5, 0)),
+        ],
         secret_fields: &["headers.*", "path", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
@@ -139,14 +154,14 @@ impl HttpSource {
         self.events && codec.each().is_none() && codec.position().is_some_and(is_id)
     }
 
-    /// Returns the meaning of `next`.
-    pub fn next_link(&self) -> Option<NextLink<'_>> {
-        self.next.as_deref().map(|next| if next == "link" { NextLink::Header } else { NextLink::Body(next) })
-    }
-
     /// True if each response says whether another page follows.
     pub fn has_pages(&self) -> bool {
         self.has_more.is_some() || self.next.is_some()
+    }
+
+    /// Returns what the query parameter of `next` counts, if there is one.
+    fn counts(&self) -> Option<CountedUnit> {
+        if let NextPage::Counted(counter) = self.next.as_deref()? { Some(counter.counts) } else { None }
     }
 
     /// True if the request body contains the `{position}` placeholder.
@@ -164,6 +179,14 @@ impl HttpSource {
                 "the position is sent as Last-Event-ID; if the upstream no longer knows that ID, it reports no error; \
                  events without an ID of their own may be stored again",
             )
+        } else if self.rescan && self.next_poll.is_none() {
+            (document.sink.settings().conflicts().on_conflict.is_none() && !document.sink.skips_any_conflicts())
+                .then_some(
+                    "each poll reads all pages, and stores their records again; a table with a unique key and \
+                 `on_conflict` prevents this",
+                )
+        } else if self.next_poll.is_some() || self.counts() == Some(CountedUnit::Records) {
+            None
         } else if self.next.is_some() {
             (!document.sink.skips_conflicts()).then_some(
                 "the last page has no link, so each later request reads that page again, and its records are stored \
@@ -181,66 +204,6 @@ impl HttpSource {
                 "when a response ends, the request is repeated, and records that the upstream sends again are stored again",
             )
         }
-    }
-
-    fn check_next(&self, document: &Document, problems: &mut ProblemList) {
-        const PATH: &str = "source.http.next";
-        let Some(link) = self.next_link() else { return };
-        let has_plain_pages =
-            matches!(&document.codec, Codec::Ndjson(it) if it.framing.is_none() && it.prefix.is_none());
-        let problem = match link {
-            NextLink::Body(pointer) if !pointer.starts_with('/') => "must be `link`, or a JSON pointer such as /next",
-            _ if self.events || self.has_more.is_some() || self.ignore_next_link => {
-                "cannot be combined with `events`, `has_more` or `ignore_next_link`; remove one of them"
-            }
-            _ if !has_plain_pages || document.codec.each().is_none() => {
-                "requires the codec ndjson with `each`, and without `framing` or `prefix`; write `each: \"\"` if a \
-                 page is an array"
-            }
-            _ if document.codec.position().is_some()
-                || has_position_placeholder(self)
-                || self.has_position_in_body() =>
-            {
-                "makes the link the flow's position; remove the codec's `position` and any {position}"
-            }
-            _ if placeholders(&self.url)
-                .any(|name| CLOCK_PLACEHOLDERS.contains(&name) && !document.params.contains_key(name)) =>
-            {
-                "cannot be used with {now} in the url, because the stored link would keep the time of the first page"
-            }
-            _ if matches!(self.path, Some(Text::Secret(_))) => {
-                "cannot be used with a secret `path`, because the flow's position would show that path"
-            }
-            _ if document.sink.capabilities().position == PositionStore::Reader => {
-                "cannot be used with a serve sink, whose reader would not receive the link"
-            }
-            _ if self.every.is_none() && !document.source.finite => NEEDS_AN_END,
-            NextLink::Body(pointer) => return check_pointer(PATH, pointer, problems),
-            NextLink::Header => return,
-        };
-        problems.add(PATH, problem);
-    }
-
-    fn check_paging(&self, document: &Document, problems: &mut ProblemList) {
-        const PATH: &str = "source.http.has_more";
-        let Some(condition) = &self.has_more else { return };
-        condition.check(PATH, problems);
-        let problem = if self.events {
-            "cannot be combined with `events`, because an event stream has no pages; remove one of them"
-        } else if condition.pattern.is_some() {
-            "does not support `match`; use `is`"
-        } else if document.codec.capabilities().input != RecordForm::Json {
-            "requires JSON responses; use the codec ndjson"
-        } else if document.codec.position().is_none() {
-            "requires a position to request the next page with; set the codec's `position`, such as ^/next or /id"
-        } else if !self.sends_position(&document.codec) {
-            "would request the same page again; put {position} into the url, a header or the body"
-        } else if self.every.is_none() && !document.source.finite {
-            NEEDS_AN_END
-        } else {
-            return;
-        };
-        problems.add(PATH, problem);
     }
 }
 
@@ -269,7 +232,6 @@ impl SourceSettings for HttpSource {
         check_method("source.http.method", self.method.as_deref(), &SOURCE_METHODS, problems);
         request_body::check_body("source.http.body", self.body.as_deref(), &self.headers, document, problems);
         self.check_paging(document, problems);
-        self.check_next(document, problems);
         check_reach("source.http.reach", self.reach.as_deref(), problems);
         check_proxy("source.http.proxy", self.proxy.as_ref(), problems);
         if self.proxy.is_some() && self.reach.is_some() {
@@ -334,9 +296,13 @@ impl SourceSettings for HttpSource {
 
     /// A link is valid only for the request that it came from, but that request's server may move.
     fn position_scope(&self) -> Option<String> {
-        self.next.as_ref()?;
+        let parameter = match self.next.as_deref()? {
+            NextPage::Counted(counter) => &counter.parameter,
+            NextPage::Link(_) | NextPage::Listed(_) => "",
+        };
         let (target, path) = (&self.url[server_part(&self.url).len()..], self.path.as_ref().and_then(Text::plain));
-        let request = [target, path.unwrap_or_default(), self.body.as_deref().unwrap_or_default()].join("\n");
+        let request =
+            [target, path.unwrap_or_default(), self.body.as_deref().unwrap_or_default()].join("\n") + parameter;
         Some(format!("next:{:08x}", Rng::from_seed(1).fork(&request).next_u64() as u32))
     }
 

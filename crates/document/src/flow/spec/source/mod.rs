@@ -21,7 +21,7 @@ pub use self::{
     broker::{BrokerAddress, BrokerStart, OnGap, TextList},
     compression::Compression,
     exec::Exec,
-    http::{HttpSource, NextLink},
+    http::{CountedUnit, HttpSource, ListedLink, NextPage, PageCounter, PagingEnd},
     ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
     kafka::{KafkaSource, PartitionShare, Tombstones},
     login::{LoginRequest, LoginStep, ResponsePart},

@@ -139,13 +139,15 @@ impl PacedReader {
 
     /// Notes what the latest connection has delivered, and returns that.
     fn end_connection(&mut self, writer: &mut Writer, parts: &Parts) -> Delivered {
-        let (has_advanced, page) =
-            (writer.read_position().as_ref() != self.connection.position.as_deref(), writer.page());
+        let (from, to, page) = (self.connection.position.as_deref(), writer.read_position(), writer.page());
+        let mut has_advanced = to.as_ref() != from;
         let attempts = &mut self.connection.attempts;
         attempts.note_advance(&parts.spec, has_advanced);
         attempts.request_mut().had_records = writer.last_record() >= attempts.since;
         if attempts.is_complete {
             writer.end_response(parts);
+            let next_page = to.as_ref().filter(|_| page.has_more == Some(true)).map(|to| &*to.0);
+            has_advanced &= !attempts.request_mut().visited.closes_cycle(from.map_or("", |from| &from.0), next_page);
             // A response without a page, such as a 304, does not show whether paging works again.
             if let Some(next) = after_page(&parts.spec, page, has_advanced).filter(|_| page.has_more.is_some()) {
                 parts.gauge.set_problem(Code::PagingStuck, (next == AfterPage::Stuck).then_some(STUCK_PAGING));

@@ -1,24 +1,38 @@
 //! Warns about a next page that the flow does not request.
 
 use hyper::{HeaderMap, Uri, header::LINK};
+use serde_json::value::RawValue;
+use tenure_codec::list::{at_pointer, elements};
 use tenure_document::flow::{
     guarantees::sends_position,
+    reason::Code,
     spec::{Document, HttpSource, Text},
 };
 use url::Url;
 
-use crate::paging::{UnreadableLink, next_link};
+use crate::paging::{PagingInfo, UnreadableLink, next_link};
 
 /// Maximum number of characters that a reason quotes from a link.
 const MAX_QUOTED_CHARS: usize = 300;
 /// A value in a link's query is shown only if it is a number with at most this many digits, such as a page number.
 const MAX_SHOWN_DIGITS: usize = 3;
 
-/// Returns the detail of a reason if the response to `uri` has a next page, and the flow will not request that page.
-pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, headers: &HeaderMap) -> Option<String> {
+/// The advice that follows the setting which would read all pages.
+const OTHER_SETTINGS: &str = "and `rescan: true` unless the oldest records come first; or set `ignore_next_link: true` \
+    to read only this page";
+
+/// True if the flow reads only the page at its URL, and has not declared that.
+fn needs_check(document: &Document, http: &HttpSource) -> bool {
     // Without `has_more`, a finite flow ends after one response, even if it sends its position.
     let continues = !document.source.finite && document.codec.position().is_some() && sends_position(document);
-    if http.ignore_next_link || http.has_pages() || continues || !headers.contains_key(LINK) {
+    // A time that is rounded or moved back can select the same full page for ever.
+    let continues = continues && !document.sends_position_as_time();
+    !(http.ignore_next_link || http.has_pages() || continues)
+}
+
+/// Returns the detail of a reason if the response to `uri` has a `Link` to a page that the flow will not request.
+pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, headers: &HeaderMap) -> Option<String> {
+    if !needs_check(document, http) || !headers.contains_key(LINK) {
         return None;
     }
     let base = Url::parse(&uri.to_string()).ok()?;
@@ -28,8 +42,42 @@ pub(super) fn unfollowed(document: &Document, http: &HttpSource, uri: &Uri, head
     let link = if may_quote { link } else { String::new() };
     Some(format!(
         "the response has a next page that is not read, because the flow does not follow the header `Link: {link}\
-         rel=\"next\"`; set `next: link` to read all pages, or `ignore_next_link: true` to read only this page"
+         rel=\"next\"`; set `next: link` to read all pages, {OTHER_SETTINGS}"
     ))
+}
+
+/// Looks for the other signs of further pages, once a response is complete.
+pub(super) struct BodyCheck {
+    signs: PagingInfo,
+    items: String,
+    /// The kind of the warning. A finite flow may be meant to read only the first records, so it still completes.
+    pub(super) code: Code,
+}
+
+impl BodyCheck {
+    /// Returns `None` if the flow does not read an array of records in JSON, or cannot miss a page.
+    pub(super) fn of(document: &Document, http: &HttpSource, uri: &Uri, headers: &HeaderMap) -> Option<Box<BodyCheck>> {
+        let items = document.codec.each()?.steps().next().filter(|_| needs_check(document, http))?.pointer.to_owned();
+        let signs = PagingInfo::of_headers(headers, &Url::parse(&uri.to_string()).ok()?);
+        let code = if document.source.finite { Code::NextPageLikely } else { Code::NextPageUnread };
+        Some(Box::new(BodyCheck { signs, items, code }))
+    }
+
+    /// Returns the detail of a reason if the response with this body is only one page of several.
+    pub(super) fn finish(mut self, body: &[u8]) -> Option<String> {
+        let root: &RawValue = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body)).ok()?;
+        let rows = elements(at_pointer(root, &self.items)?.get(), usize::MAX)?.len();
+        self.signs.read_body(root, &self.items);
+        let place = self.signs.unread_page(rows)?;
+        let setting = match self.signs.link_setting().and_then(|next| serde_json::to_string(next).ok()) {
+            Some(next) => format!("`next: {next}`"),
+            None => "`next` or `has_more`".to_owned(),
+        };
+        Some(format!(
+            "the response has a next page that is not read, as {place} shows; set {setting} to read all pages, \
+             {OTHER_SETTINGS}"
+        ))
+    }
 }
 
 /// Returns the text to show before a link's relation.
