@@ -23,6 +23,7 @@ use crate::{
 /// The additions to flow documents that do not belong to one source, codec or sink.
 const ADDED: Additions = &[
     ("params.*.[]", Release(0, 5, 0)),
+    ("params.*.time", Release(0, 5, 0)),
     ("continuity.repeats", Release(0, 5, 0)),
     ("continuity.settle", Release(0, 5, 0)),
     ("sink.*.columns.*.meta and at", Release(0, 5, 0)),

@@ -12,13 +12,16 @@ use base64::{
 };
 use hyper::Uri;
 use ring::hmac;
-use tenure_codec::{decoder::split_session_position, record::Position};
+use tenure_codec::{
+    decoder::{split_session_position, time_of},
+    record::Position,
+};
 use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{
         BinaryEncoding, CLOCK_PLACEHOLDERS, Document, HmacLogin, LoginParam, MessageKind, MessageValue, Secret, Text,
-        fill, fill_message, placeholders, server_part,
+        TimeOrigin, fill, fill_message, placeholders, server_part,
     },
 };
 use tenure_net::{
@@ -150,7 +153,7 @@ pub(crate) fn fixed_values(
     Ok(values)
 }
 
-/// Adds `{now}`, `{now_ms}` and the signatures of the `hmac` parameters, all for the same instant.
+/// Adds `{now}`, `{now_ms}`, the `time` parameters and the signatures of the `hmac` parameters, all for the same instant.
 pub(crate) fn add_time_and_signatures(
     values: &mut PlaceholderValues,
     document: &Document,
@@ -160,6 +163,17 @@ pub(crate) fn add_time_and_signatures(
     let millis = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     for (name, value) in CLOCK_PLACEHOLDERS.into_iter().zip([millis / 1000, millis]) {
         values.params.entry(name.to_owned()).or_insert_with(|| value.to_string());
+    }
+    for (name, time) in document.params.iter().filter_map(|(name, param)| Some((name, param.time()?))) {
+        let start = match time.from {
+            TimeOrigin::Position if !values.position.is_empty() => time_of(&values.position),
+            TimeOrigin::Now | TimeOrigin::Position => Some(millis as i64),
+        };
+        let text = start.and_then(|start| time.formatted(start)).ok_or_else(|| {
+            let why = "the position is not a time; correct the codec's `position`, or run `tenure flow seek`";
+            Reason::new(Code::SourceFailed, format!("cannot compute params.{name}: {why}"))
+        })?;
+        values.params.insert(name.clone(), text);
     }
     add_signatures(values, document, secrets)
 }
@@ -248,6 +262,27 @@ mod tests {
         assert_eq!([&clock["now"], &clock["now_ms"]], ["1700000000", "1700000000999"]);
         let own = values(json!({ "sign": sign, "now": "mine" })).await.unwrap();
         assert!(own["now"] == "mine" && own["sign"] != clock["sign"], "{own:?}");
+    }
+
+    #[tokio::test]
+    async fn a_time_parameter_starts_from_the_position_once_there_is_one() {
+        let since = json!({ "time": { "from": "position", "offset": "-1h", "format": "%F %H:%M" } });
+        let flow = json!({ "id": "a", "params": { "t": since }, "source": { "http": { "url": "http://h/?t={t}" } },
+                           "codec": { "ndjson": { "position": "/ts" } }, "sink": { "stdout": {} } });
+        let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
+        assert!(tenure_document::flow::guarantees::sends_position(&spec));
+        let (secrets, now) = (SourceSecrets::default(), UNIX_EPOCH + Duration::from_secs(1_700_000_000));
+        for (position, expected) in [
+            ("", Some("t=2023-11-14%2021%3A13")),
+            ("2026-01-31T12:00:00+01:00", Some("t=2026-01-31%2010%3A00")),
+            ("1769860800000", Some("t=2026-01-31%2011%3A00")),
+            ("cursor", None),
+        ] {
+            let mut values = fixed_values(&spec, &secrets, Some(&Position(position.into()))).unwrap();
+            let added = add_time_and_signatures(&mut values, &spec, &secrets, now).ok();
+            let uri = added.map(|()| crate::request::uri(&spec, "http://h/?t={t}", |name| values.value(name)).unwrap());
+            assert_eq!(uri.as_ref().and_then(Uri::query), expected, "{position}");
+        }
     }
 
     #[tokio::test]

@@ -55,7 +55,9 @@ fn filled(
             Some(Param::List(_)) => {
                 Vec::from_iter(value.split(ITEM_SEPARATOR).map(encode)).join(&ITEM_SEPARATOR.to_string())
             }
-            Some(Param::Text(Text::Literal { .. } | Text::Secret(_)) | Param::Login(_)) | None => encode(&value),
+            Some(Param::Text(Text::Literal { .. } | Text::Secret(_)) | Param::Login(_) | Param::Time { .. }) | None => {
+                encode(&value)
+            }
         })
     };
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));

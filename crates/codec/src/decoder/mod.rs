@@ -82,6 +82,7 @@ pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};
 pub use novelty::{FrameEvidence, ReplayProof};
 pub use observer::sample;
 pub use position::{MAX_POSITION_BYTES, Mark, PositionKind, compare_positions};
+pub use record_times::time_of;
 pub use redaction::FieldRedactor;
 pub use repeats::Repeats;
 pub use replay::{Replayer, loss_record};

@@ -99,6 +99,10 @@ impl FieldReader {
 }
 
 fn unix_millis(cell: Cell<'_>) -> Option<i64> {
-    let text = text_of(cell)?;
+    time_of(text_of(cell)?)
+}
+
+/// Reads a time in ISO 8601, or a number of seconds or smaller units since 1970. Returns milliseconds since 1970.
+pub fn time_of(text: &str) -> Option<i64> {
     column_epoch::plausible_millis(text).or_else(|| timestamp::unix_millis(text))
 }

@@ -77,7 +77,8 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
             Replay::Depends
         }
     } else {
-        document.source.settings().map_or(Replay::FireAndForget, |it| replay_of(it, &document.codec, sink.position))
+        let replay = |source| replay_of(source, &document.codec, sends_position(document), sink.position);
+        document.source.settings().map_or(Replay::FireAndForget, replay)
     };
     let fencing = if sink.is_fenced() { Fencing::Enforced } else { Fencing::LeaseOnly };
     let one_reader = document.source.readers == Some(Readers::One);
@@ -89,7 +90,7 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
 }
 
 /// Returns the delivery guarantee of a feed of records.
-fn replay_of(source: &dyn SourceSettings, codec: &Codec, store: PositionStore) -> Replay {
+fn replay_of(source: &dyn SourceSettings, codec: &Codec, sends_position: bool, store: PositionStore) -> Replay {
     match store {
         _ if source.capabilities().drops_unread => Replay::FireAndForget,
         _ if source.capabilities().acknowledges => Replay::Repeats,
@@ -97,7 +98,7 @@ fn replay_of(source: &dyn SourceSettings, codec: &Codec, store: PositionStore) -
         PositionStore::Nowhere => Replay::FireAndForget,
         // The reader keeps the position, and decides where the feed resumes.
         PositionStore::Reader => Replay::Depends,
-        _ if !source.sends_position(codec) => Replay::Depends,
+        _ if !sends_position => Replay::Depends,
         PositionStore::Checkpoint => Replay::Repeats,
         PositionStore::Fenced => Replay::Resumes,
     }
@@ -112,6 +113,7 @@ pub fn stops_on_lease_loss(document: &Document) -> bool {
 /// True if the flow sends its resume position to the upstream.
 pub fn sends_position(document: &Document) -> bool {
     document.source.settings().is_some_and(|source| source.sends_position(&document.codec))
+        || document.sends_position_as_time()
 }
 
 /// True if the sink delivers a batch record by record, but the flow's broker gets acknowledgements only for complete
@@ -185,9 +187,9 @@ mod tests {
     #[test]
     fn a_source_that_tracks_its_own_position_resumes_without_a_position_in_the_codec() {
         let codec = serde_json::from_str(r#"{"ndjson":{}}"#).unwrap();
-        assert_eq!(replay_of(&Log, &codec, PositionStore::Fenced), Replay::Resumes);
-        assert_eq!(replay_of(&Log, &codec, PositionStore::Checkpoint), Replay::Repeats);
-        assert_eq!(replay_of(&Log, &codec, PositionStore::Nowhere), Replay::FireAndForget);
+        assert_eq!(replay_of(&Log, &codec, Log.sends_position(&codec), PositionStore::Fenced), Replay::Resumes);
+        assert_eq!(replay_of(&Log, &codec, Log.sends_position(&codec), PositionStore::Checkpoint), Replay::Repeats);
+        assert_eq!(replay_of(&Log, &codec, Log.sends_position(&codec), PositionStore::Nowhere), Replay::FireAndForget);
     }
 
     fn replay(source: &str) -> Replay {

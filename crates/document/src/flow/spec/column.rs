@@ -159,6 +159,9 @@ impl Column {
             Some((name, Some(param))) if param.items().is_some() => {
                 problems.add(path, format!("the parameter {name} is a list; store a field of the record instead"))
             }
+            Some((name, Some(param))) if param.time().is_some() => {
+                problems.add(path, format!("the parameter {name} is a time; use `{{ meta: received_at }}` instead"))
+            }
             Some((name, Some(param))) if param.plain().is_none() => {
                 problems.add(path, format!("the parameter {name} is a secret, and cannot be stored in a column"))
             }

@@ -10,6 +10,7 @@ mod keys;
 mod login;
 mod param;
 mod param_list;
+mod param_time;
 mod pool;
 mod problems;
 mod secret;
@@ -32,6 +33,7 @@ pub use login::{BinaryEncoding, ClientAuth, HmacLogin, LoginParam, OAuth2Login};
 pub use messages::{AnswerAction, AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step};
 pub use param::{CLOCK_PLACEHOLDERS, Param, REFRESH_URL_PARAM};
 pub use param_list::{ITEM_SEPARATOR, ParamItem};
+pub use param_time::{TimeOrigin, TimeParam};
 pub use pool::DocumentPool;
 use schemars::JsonSchema;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
@@ -88,9 +90,9 @@ pub struct Document {
     /// in a sink's columns. A value is a string, a list, `{ text: TEXT }` or a secret. A list is inserted as an array
     /// into JSON, and joined with commas anywhere else. Use `{ text: TEXT }` for text that must be escaped or percent-
     /// encoded. The secrets `{ env: NAME }` and `{ file: PATH }` are read on the node that runs the flow. The secret
-    /// `{ value: SECRET }` is stored sealed (encrypted). `{ oauth2: ... }` is an access token, and `{ hmac: ... }` is a
-    /// signature. `{now}` and `{now_ms}` need no parameter: they are the time of the connection or request, in seconds
-    /// and in milliseconds since 1970. Default: none.
+    /// `{ value: SECRET }` is stored sealed (encrypted). `{ oauth2: ... }` is an access token, `{ hmac: ... }` is a
+    /// signature, and `{ time: ... }` is a formatted time. `{now}` and `{now_ms}` need no parameter: they are the time of
+    /// the connection or request, in seconds and in milliseconds since 1970. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub params: BTreeMap<String, Param>,
     /// The source that the feed is read from.

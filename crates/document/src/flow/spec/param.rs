@@ -13,7 +13,7 @@ use serde::{
 
 use super::{
     ControlMessages, Document, Hello, HmacLogin, LoginParam, LoginRequest, OAuth2Login, ParamItem, ProblemList, Sealed,
-    Secret, Text, placeholders,
+    Secret, Text, TimeOrigin, TimeParam, placeholders,
 };
 
 /// The placeholders for the current time, in seconds and in milliseconds since 1970. A parameter with the same name
@@ -22,9 +22,9 @@ pub const CLOCK_PLACEHOLDERS: [&str; 2] = ["now", "now_ms"];
 /// The name of the secret that is the URL of a dataspace transfer's refresh endpoint.
 pub const REFRESH_URL_PARAM: &str = "dps.refresh_endpoint";
 
-/// The value of a parameter: a string, a secret, a login or a list.
+/// The value of a parameter: a string, a secret, a login, a list or a time.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[serde(untagged)]
+#[serde(untagged, deny_unknown_fields)]
 pub enum Param {
     /// A string, or a secret.
     Text(Text),
@@ -33,6 +33,11 @@ pub enum Param {
     /// A list, such as `[AAPL, MSFT]`. It is inserted as an array where JSON expects a value, and joined with commas
     /// anywhere else. Each item is escaped or percent-encoded.
     List(Vec<ParamItem>),
+    /// A formatted time.
+    Time {
+        /// Which time it is, and how it is written.
+        time: Box<TimeParam>,
+    },
 }
 
 impl From<Text> for Param {
@@ -42,7 +47,7 @@ impl From<Text> for Param {
 }
 
 impl Param {
-    /// Returns the string or the secret, unless the parameter is a login or a list.
+    /// Returns the string or the secret, if the parameter is one.
     pub fn text(&self) -> Option<&Text> {
         if let Param::Text(text) = self { Some(text) } else { None }
     }
@@ -52,7 +57,12 @@ impl Param {
         if let Param::List(items) = self { Some(items) } else { None }
     }
 
-    /// Returns the value, unless the parameter is a secret, a login or a list.
+    /// Returns the settings, if the parameter is a time.
+    pub fn time(&self) -> Option<&TimeParam> {
+        if let Param::Time { time } = self { Some(time) } else { None }
+    }
+
+    /// Returns the value, if the parameter is a string.
     pub fn plain(&self) -> Option<&str> {
         self.text()?.plain()
     }
@@ -67,7 +77,7 @@ impl Param {
         match self {
             Param::Text(text) => text.visit_secret(name, visit),
             Param::Login(login) => login.visit_secrets(&mut |field, secret| visit(&format!("{name}.{field}"), secret)),
-            Param::List(_) => (),
+            Param::List(_) | Param::Time { .. } => (),
         }
     }
 }
@@ -77,7 +87,7 @@ impl Document {
     pub fn logins(&self) -> impl Iterator<Item = (&str, &LoginParam)> {
         self.params.iter().filter_map(|(name, param)| match param {
             Param::Login(login) => Some((name.as_str(), login)),
-            Param::Text(_) | Param::List(_) => None,
+            Param::Text(_) | Param::List(_) | Param::Time { .. } => None,
         })
     }
 
@@ -87,14 +97,25 @@ impl Document {
         logins.chain(self.source.files()).chain(self.codec.descriptors()).collect()
     }
 
-    /// True if the flow uses one of the [`CLOCK_PLACEHOLDERS`] for the current time.
+    /// True if the flow uses a `time` parameter, or one of the [`CLOCK_PLACEHOLDERS`] for the current time.
     pub fn uses_clock(&self) -> bool {
         self.templates().flat_map(placeholders).any(|name| self.is_clock(name))
     }
 
     /// True if the placeholder `name` depends on the time of the request.
     pub(super) fn is_clock(&self, name: &str) -> bool {
-        CLOCK_PLACEHOLDERS.contains(&name) && !self.params.contains_key(name)
+        self.params.get(name).map_or(CLOCK_PLACEHOLDERS.contains(&name), |param| param.time().is_some())
+    }
+
+    /// True if the source sends the position in a `time` parameter.
+    pub fn sends_position_as_time(&self) -> bool {
+        let is_position = |param: &Param| param.time().is_some_and(|time| time.from == TimeOrigin::Position);
+        self.params.iter().any(|(name, param)| is_position(param) && self.uses_placeholder(name))
+    }
+
+    /// True if a template of the source or of a parameter contains `{name}`.
+    pub fn uses_placeholder(&self, name: &str) -> bool {
+        self.templates().flat_map(placeholders).any(|used| used == name)
     }
 
     /// Returns every template of the source and of the parameters.
@@ -114,6 +135,9 @@ impl Document {
     }
 
     pub(super) fn check_params(&self, problems: &mut ProblemList) {
+        for (name, time) in self.params.iter().filter_map(|(name, param)| Some((name, param.time()?))) {
+            time.check(self, &format!("params.{name}"), problems);
+        }
         for (count, (name, login)) in self.logins().enumerate() {
             let path = format!("params.{name}");
             if count == MAX_LOGINS {
@@ -122,7 +146,7 @@ impl Document {
             login.check(self, &path, problems);
             if matches!(name, "position" | "session") {
                 problems.add(path, format!("{{{name}}} has a meaning of its own; give this parameter another name"));
-            } else if !self.templates().flat_map(placeholders).any(|used| used == name) {
+            } else if !self.uses_placeholder(name) {
                 let example = format!("headers: {{ Authorization: \"Bearer {{{name}}}\" }}");
                 problems.add(path, format!("is never sent; write {{{name}}} in the source, as in {example}"));
             }
@@ -146,6 +170,7 @@ impl<'de> Deserialize<'de> for Param {
             Text(String),
             Oauth2(Box<OAuth2Login>),
             Hmac(Box<HmacLogin>),
+            Time(Box<TimeParam>),
         }
 
         struct Either;
@@ -167,18 +192,19 @@ impl<'de> Deserialize<'de> for Param {
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Param, A::Error> {
                 let secret = |secret| Ok(Text::Secret(secret).into());
-                let (kind, login) = match Tagged::deserialize(MapAccessDeserializer::new(&mut map))? {
+                let (kind, param) = match Tagged::deserialize(MapAccessDeserializer::new(&mut map))? {
                     Tagged::Env(name) => return secret(Secret::Env(name)),
                     Tagged::File(path) => return secret(Secret::File(path)),
                     Tagged::Value(value) => return secret(Secret::Value(value)),
                     Tagged::Sealed(sealed) => return secret(Secret::Sealed(sealed)),
                     Tagged::Text(text) => return Ok(Text::Literal { text }.into()),
-                    Tagged::Oauth2(oauth2) => ("oauth2", LoginParam::Oauth2(oauth2)),
-                    Tagged::Hmac(hmac) => ("hmac", LoginParam::Hmac(hmac)),
+                    Tagged::Oauth2(oauth2) => ("oauth2", Param::Login(LoginParam::Oauth2(oauth2))),
+                    Tagged::Hmac(hmac) => ("hmac", Param::Login(LoginParam::Hmac(hmac))),
+                    Tagged::Time(time) => ("time", Param::Time { time }),
                 };
                 match map.next_key::<String>()? {
                     Some(key) => Err(A::Error::custom(format!("the key `{key}` is beside `{kind}`; move it inside"))),
-                    None => Ok(Param::Login(login)),
+                    None => Ok(param),
                 }
             }
         }

@@ -57,6 +57,8 @@ fn row_field(path: &[&str]) -> Option<RowField> {
         ["continuity", "renew_every"] => Some(RowField::Plain("1h")),
         ["continuity", "renew_on", "at"] => Some(RowField::Plain("/type")),
         ["continuity", "renew_on", "is", ..] => Some(RowField::TEXT),
+        ["params", _, "time", "offset"] => Some(RowField::SPAN),
+        ["params", _, "time", "time_zone"] => Some(RowField::Plain("UTC")),
         ["params", _, rest @ ..] => LoginParam::row_field(rest),
         ["source", "readers"] => Some(RowField::Plain("many")),
         ["source", "login", _, "request", "url" | "body" | "headers", ..] => Some(RowField::ThroughParam),

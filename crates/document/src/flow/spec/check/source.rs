@@ -28,7 +28,9 @@ impl Document {
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
             Some((_, Param::Text(Text::Secret(_)))) => return,
             Some((name, Param::Text(Text::Literal { text }))) => (format!("params.{name}"), text.as_str()),
-            Some((_, Param::Text(Text::Plain(_)) | Param::Login(_) | Param::List(_))) | None => (path.to_owned(), url),
+            Some((_, Param::Text(Text::Plain(_)) | Param::Login(_) | Param::List(_) | Param::Time { .. })) | None => {
+                (path.to_owned(), url)
+            }
         };
         if !url.strip_prefix(scheme).is_some_and(|rest| rest.starts_with("://") || rest.starts_with("s://")) {
             problems.add(&path, format!("{url:?} must start with {scheme}:// or {scheme}s://"));

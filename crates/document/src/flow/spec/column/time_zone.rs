@@ -1,7 +1,7 @@
 //! The time zones of columns with local times.
 
 use jiff::{
-    SignedDuration, Timestamp,
+    SignedDuration, Timestamp, ZonedDateTime,
     civil::DateTime,
     tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase},
 };
@@ -14,6 +14,10 @@ impl LocalZone {
     /// Finds a zone by its name, such as `Europe/Berlin`, in any letter case.
     pub fn named(name: &str) -> Option<LocalZone> {
         TimeZoneDatabase::bundled().get(name).ok().filter(|zone| !zone.is_unknown()).map(LocalZone)
+    }
+
+    pub(in crate::flow::spec) fn at(&self, time: Timestamp) -> ZonedDateTime {
+        time.to_zoned_datetime(self.0.clone())
     }
 
     /// Returns the zone's offset from UTC in seconds. `local` counts the seconds since 1970 on the zone's clocks.

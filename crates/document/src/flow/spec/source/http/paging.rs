@@ -9,6 +9,7 @@ use serde::{
 };
 
 use super::{HttpSource, has_position_placeholder};
+use crate::flow::guarantees::sends_position;
 use crate::flow::spec::{
     Codec, Document, PositionStore, ProblemList, RecordForm, SpecProblem, Text, Values, check::check_pointer,
     placeholders,
@@ -233,7 +234,7 @@ impl HttpSource {
             "requires JSON responses; use the codec ndjson"
         } else if document.codec.position().is_none() {
             "requires a position to request the next page with; set the codec's `position`, such as ^/next or /id"
-        } else if !self.sends_position(&document.codec) {
+        } else if !sends_position(document) {
             "would request the same page again; put {position} into the url, a header or the body"
         } else if self.every.is_none() && !document.source.finite {
             NEEDS_AN_END
