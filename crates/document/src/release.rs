@@ -24,6 +24,7 @@ use crate::{
 const ADDED: Additions = &[
     ("params.*.[]", Release(0, 5, 0)),
     ("params.*.time", Release(0, 5, 0)),
+    ("backfill", Release(0, 5, 0)),
     ("continuity.repeats", Release(0, 5, 0)),
     ("continuity.settle", Release(0, 5, 0)),
     ("sink.*.columns.*.meta and at", Release(0, 5, 0)),

@@ -70,6 +70,8 @@ enum Unsuitable {
 /// The need of one flow for a unique key, and the keys that its latest claim found.
 #[derive(Debug)]
 pub(crate) struct RepeatKey {
+    /// The section of the document that causes the repeats.
+    setting: &'static str,
     dialect: Dialect,
     table: Box<str>,
     /// The flow's columns, in order. If there are none, the flow stores entire records.
@@ -80,10 +82,10 @@ pub(crate) struct RepeatKey {
 }
 
 impl RepeatKey {
-    /// Returns `None` unless the flow has `continuity` and `on_conflict: skip`. The writer then leaves the repeats to the
+    /// Returns `None` unless the flow has `on_conflict: skip`, and `continuity` or `backfill`. The writer then leaves the repeats to the
     /// table, even if the flow also has a position.
     pub(crate) fn of(flow: &Document) -> Option<Arc<RepeatKey>> {
-        flow.continuity.as_ref()?;
+        let setting = flow.continuity.as_ref().map(|_| "continuity").or(flow.backfill.as_ref().map(|_| "backfill"))?;
         let dialect = match &flow.sink {
             Sink::Postgres(_) => Dialect::Postgres,
             Sink::MySql(_) => Dialect::MySql,
@@ -95,7 +97,14 @@ impl RepeatKey {
         let columns = table.columns.iter().map(|(name, column)| (name.as_str().into(), origin(column))).collect();
         let index = |key: Vec<&str>| UniqueIndex { columns: key.into_iter().map(str::to_owned).collect(), flaw: None };
         let declared = flow.declared_keys().into_iter().map(index).collect();
-        Some(Arc::new(RepeatKey { dialect, table: table.name.into(), columns, declared, keys: Mutex::default() }))
+        Some(Arc::new(RepeatKey {
+            setting,
+            dialect,
+            table: table.name.into(),
+            columns,
+            declared,
+            keys: Mutex::default(),
+        }))
     }
 
     /// Returns the error for a missing table, if the flow would refuse the table that its document describes. That
@@ -113,9 +122,10 @@ impl RepeatKey {
         };
         Some(format!(
             "{} {} does not exist, and is not created because the document declares no unique key that recognises \
-             the repeats of `continuity`{cause}; {fix}",
+             the repeats of `{}`{cause}; {fix}",
             self.noun(),
-            self.table
+            self.table,
+            self.setting
         ))
     }
 
@@ -128,14 +138,14 @@ impl RepeatKey {
     /// # Errors
     /// Returns the cause and the fix if the flow must not write to the table.
     pub(crate) fn choose(&self, indexes: &[UniqueIndex]) -> Result<(), String> {
-        let (noun, table) = (self.noun(), &self.table);
+        let (noun, table, setting) = (self.noun(), &self.table, self.setting);
         let (keys, causes) = self
             .suitable_keys(indexes)
-            .map_err(|cause| format!("{noun} {table} cannot skip the repeats of `continuity`: {cause}"))?;
+            .map_err(|cause| format!("{noun} {table} cannot skip the repeats of `{setting}`: {cause}"))?;
         if keys.is_empty() {
             let fix = self.fix();
             return Err(format!(
-                "{noun} {table} has no unique key that recognises the repeats of `continuity`{causes}; {fix}"
+                "{noun} {table} has no unique key that recognises the repeats of `{setting}`{causes}; {fix}"
             ));
         }
         *self.keys.lock() = keys;
@@ -170,8 +180,9 @@ impl RepeatKey {
         }
         missing.map_or(Ok(()), |name| {
             Err(format!(
-                "there is no value for {name}, which is part of the unique key, so `continuity` could store it \
-                 twice; filter out such records with the codec's `where`, or use a key that every record has"
+                "there is no value for {name}, which is part of the unique key, so `{}` could store it \
+                 twice; filter out such records with the codec's `where`, or use a key that every record has",
+                self.setting
             ))
         })
     }

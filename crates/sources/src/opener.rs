@@ -251,7 +251,7 @@ impl Sources {
         let mut login = Login { spec, secrets, position, tokens: Vec::new() };
         // Get the tokens before waiting for a turn to connect. Otherwise, all flows that had their turn during a token
         // request would connect at once.
-        for (name, param) in spec.logins() {
+        for (name, param) in spec.logins().filter(|(name, _)| spec.uses_placeholder(name)) {
             let LoginParam::Oauth2(oauth2) = param else { continue };
             let request = token_request(spec, oauth2, secrets, self.timeout_after)?;
             let token = self.tokens.token(&request, None).await?;
@@ -326,6 +326,10 @@ impl Sources {
         };
         // The wait for a turn can outlast a token or a signature, so these are filled in afterwards.
         let call = match address {
+            // A backfill may already have the one turn that the host's backfills share.
+            Some(address) if url.is_some() && spec.source.capabilities().is_history => {
+                Some(self.upstreams.call(&address, &spec.id).await)
+            }
             Some(address) => Some(self.turn(call, &address, spec).await),
             None => None,
         };

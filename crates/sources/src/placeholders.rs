@@ -168,6 +168,7 @@ pub(crate) fn add_time_and_signatures(
         let start = match time.from {
             TimeOrigin::Position if !values.position.is_empty() => time_of(&values.position),
             TimeOrigin::Now | TimeOrigin::Position => Some(millis as i64),
+            TimeOrigin::GapPosition | TimeOrigin::GapEnd => continue,
         };
         let text = start.and_then(|start| time.formatted(start)).ok_or_else(|| {
             let why = "the position is not a time; correct the codec's `position`, or run `tenure flow seek`";

@@ -74,7 +74,10 @@ impl<'s> Reference<'s> {
                 self.visit(self.definition(name), place.title.as_deref().unwrap_or(path), &place.page);
             }
         }
-        for (key, child) in properties(node) {
+        // `backfill` refers to types of connectors, and must not change their places.
+        let mut children = Vec::from_iter(properties(node));
+        children.sort_by_key(|(key, _)| *key == "backfill");
+        for (key, child) in children {
             self.visit(child, format!("{path}.{key}").trim_start_matches('.'), page);
         }
         let containers = ["items", "additionalProperties"].into_iter().filter_map(|key| node.get(key));
@@ -84,6 +87,9 @@ impl<'s> Reference<'s> {
     /// Returns the place of a type, taking into account one more use of it.
     fn place(&self, name: &str, path: &str, page: &str) -> ManualSection {
         if let Some(known) = self.places.get(name) {
+            if path.starts_with("backfill") {
+                return known.clone();
+            }
             let family = common_page(page).filter(|common| common_page(&known.page) == Some(common));
             let page = if known.page == page { page } else { family.unwrap_or(self.page) };
             return ManualSection { page: page.to_owned(), title: known.title.clone() };

@@ -33,6 +33,7 @@ impl ChangedFields {
         fields.compare("supervision.lag", &old.supervision.lag, &new.supervision.lag);
         fields.compare("supervision.on_lease_loss", &old.supervision.on_lease_loss, &new.supervision.on_lease_loss);
         fields.compare("continuity", &old.continuity, &new.continuity);
+        fields.compare("backfill", &old.backfill, &new.backfill);
         fields
     }
 

@@ -188,7 +188,18 @@ impl Profile {
                 );
             }
         };
-        let mut flow = Document { id, labels, params, source, codec, sink, placement, supervision, continuity: None };
+        let mut flow = Document {
+            id,
+            labels,
+            params,
+            source,
+            codec,
+            sink,
+            placement,
+            supervision,
+            continuity: None,
+            backfill: None,
+        };
         if pulls && flow.codec.position().is_some_and(|position| position.session().is_some()) {
             return Err("the consumer of a pull transfer cannot use `position.session`, because it sends only the \
                         position to the provider; use a push transfer for this feed"

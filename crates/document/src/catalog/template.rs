@@ -76,10 +76,12 @@ impl HasSecrets for TemplateValue {
             self.change_at(&[&["params", "*"], path].concat(), change);
         }
         self.change_at(&["source", "login", "*", "request", "headers", "*"], change);
-        for (section, connectors) in [("source", Source::ALL), ("codec", Codec::ALL), ("sink", Sink::ALL)] {
+        let sections = [(&["source"][..], Source::ALL), (&["codec"], Codec::ALL), (&["sink"], Sink::ALL)];
+        let of_backfill = [(&["backfill"][..], Source::ALL), (&["backfill", "codec"], Codec::ALL)];
+        for (section, connectors) in sections.into_iter().chain(of_backfill) {
             for (key, path) in connectors.iter().flat_map(|info| info.secret_fields.iter().map(|path| (info.key, path)))
             {
-                self.change_at(&[section, key].into_iter().chain(path.split('.')).collect::<Vec<_>>(), change);
+                self.change_at(&[section, &[key], &Vec::from_iter(path.split('.'))].concat(), change);
             }
         }
     }

@@ -236,6 +236,7 @@ codes! {
         NextPageUnread "next_page_unread" "The response shows signs of further pages, which the flow does not request."
         NextPageLikely "next_page_likely" "The body of a finite flow's response suggests further pages, which the flow does not request."
         PagingStuck "paging_stuck" "The response announces another page, but the position has not changed, or has returned to an earlier page."
+        BackfillIncomplete "backfill_incomplete" "The history's requests fail, or the history has not covered a gap of the last 24 hours."
         PartitionsUnreadable "partitions_unreadable" "Some of a Kafka topic's partitions cannot be read."
         SeveralSchemas "several_schemas" "A Protobuf topic has several schema IDs, and the source has no `registry` to check their types."
         GapsNotRecorded "gaps_not_recorded" "The flow cannot write to `tenure_gaps`."

@@ -85,6 +85,8 @@ fn every_secret_field_in_the_schema_is_redacted_when_a_document_is_shown() {
         let shown = serde_json::to_string(&template.hidden()).unwrap();
         assert!(!shown.contains(PASSWORD), "the connector's secret_fields miss the secret in {json}");
         let is_resolved = document.source_secrets().iter().any(|(_, it)| *it == Secret::Value(PASSWORD.to_owned()));
-        assert_eq!(is_resolved, !json["sink"].to_string().contains(PASSWORD), "{json}");
+        // Each request of a backfill has a document of its own.
+        let is_elsewhere = ["sink", "backfill"].iter().any(|section| json[section].to_string().contains(PASSWORD));
+        assert_eq!(is_resolved, !is_elsewhere, "{json}");
     }
 }

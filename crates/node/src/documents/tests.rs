@@ -56,7 +56,7 @@ fn each_document_error_gives_its_location_and_how_to_fix_it() {
         ),
         (
             ("source:", "sorce:"),
-            "f.yaml:4:1: unknown key `sorce`; did you mean `source`? Valid names: id, labels, params, source, codec, sink, placement, supervision, continuity",
+            "f.yaml:4:1: unknown key `sorce`; did you mean `source`? Valid names: id, labels, params, source, codec, sink, placement, supervision, continuity, backfill",
         ),
         (
             ("tcp:", "tpc:"),

@@ -1,5 +1,6 @@
 //! Validates a flow document and collects all of its problems in one pass.
 
+mod backfill;
 mod continuity;
 mod http;
 mod source;
@@ -31,6 +32,7 @@ impl Shared<Document> {
         self.check_freshness(&mut problems);
         self.check_lag(&mut problems);
         self.check_continuity(&mut problems);
+        self.check_backfill(&mut problems);
         let flow_guarantees = guarantees(&self);
         let on_lease_loss = match (self.supervision.on_lease_loss, flow_guarantees.fencing) {
             (Some(OnLeaseLoss::RideThrough), Fencing::LeaseOnly) => {

@@ -180,6 +180,16 @@ impl Column {
         }
     }
 
+    pub(super) fn pointer_mut(&mut self) -> Option<&mut String> {
+        match self {
+            Column::At(at) | Column::Typed(TypedColumn { at, .. }) => Some(at),
+            Column::Epoch(column) => Some(&mut column.at),
+            Column::Format(column) => Some(&mut column.at),
+            Column::Computed(column) => Some(&mut column.at),
+            Column::Param(_) | Column::Meta(_) | Column::Header(_) => None,
+        }
+    }
+
     /// Returns the JSON pointer to the time of day, if the record has it in a separate field.
     fn time_pointer(&self) -> Option<&str> {
         if let Column::Format(column) = self { column.time_at.as_deref() } else { None }

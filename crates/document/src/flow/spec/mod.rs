@@ -1,5 +1,6 @@
 //! Flow documents. A [`Document`] is what the user wrote, and a [`Spec`] is a document that has passed validation.
 
+mod backfill;
 mod check;
 mod codec;
 mod column;
@@ -23,6 +24,7 @@ mod values;
 
 use std::{collections::BTreeMap, fmt, ops::Deref, time::Duration};
 
+pub use backfill::{BackfillDirection, BackfillScale, BackfillSettings, GapValue};
 pub use check::ContinuityObstacle;
 pub use codec::*;
 pub use column::*;
@@ -111,6 +113,9 @@ pub struct Document {
     /// upstream sends while the flow moves or reconnects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub continuity: Option<Box<ContinuitySettings>>,
+    /// An HTTP endpoint with the feed's history, from which the flow fills its gaps. Default: gaps are only recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backfill: Option<Box<BackfillSettings>>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -217,10 +222,11 @@ impl Document {
     /// holds for the other.
     pub fn same_pipeline(&self, other: &Document) -> bool {
         // Destructure every field, so that a new field does not compile until it is handled here.
-        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision, continuity } = self;
+        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision, continuity, backfill } =
+            self;
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
             && supervision.lag == other.supervision.lag
-            && *continuity == other.continuity
+            && (continuity, backfill) == (&other.continuity, &other.backfill)
     }
 
     /// True if the flow has a position, which either its codec or its source supplies.
@@ -532,7 +538,7 @@ mod tests {
         let edits = json!({
             "id": "b", "labels": { "a": "b" }, "params": { "a": "b" }, "source": { "tcp": { "address": "h:2" } },
             "codec": { "lines": {} }, "sink": { "sqlite": { "path": "x", "table": "u" } }, "placement": { "weight": 2 },
-            "continuity": { "mode": "overlap" },
+            "continuity": { "mode": "overlap" }, "backfill": { "http": { "url": "http://h/" }, "codec": { "lines": {} } },
         });
         let supervision = json!({ "freshness": "5s", "reconnect": "5s", "on_lease_loss": "stop", "lag": { "at": "/t", "max": "1m" } });
         let restarts = |field: &str, value: serde_json::Value| {

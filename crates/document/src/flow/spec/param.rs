@@ -120,6 +120,10 @@ impl Document {
 
     /// Returns every template of the source and of the parameters.
     pub fn templates(&self) -> impl Iterator<Item = &str> {
+        self.source_templates().chain(self.params.values().filter_map(Param::template))
+    }
+
+    pub(super) fn source_templates(&self) -> impl Iterator<Item = &str> {
         let ControlMessages { hello, keepalive, answers, .. } = self.source.control_messages();
         let replies = answers.iter().map(|rule| &rule.send);
         let later_messages = keepalive.map(|it| &it.send).into_iter().chain(replies).filter_map(Option::as_deref);
@@ -129,14 +133,13 @@ impl Document {
         });
         let others = self.source.settings().into_iter().flat_map(|source| source.other_templates());
         let messages = hello.into_iter().flat_map(Hello::texts).chain(later_messages);
-        let signed = self.params.values().filter_map(Param::template);
         let login = self.source.login_requests().flat_map(LoginRequest::templates);
-        messages.chain(login).chain(self.source.url()).chain(headers).chain(others).chain(signed)
+        messages.chain(login).chain(self.source.url()).chain(headers).chain(others)
     }
 
     pub(super) fn check_params(&self, problems: &mut ProblemList) {
         for (name, time) in self.params.iter().filter_map(|(name, param)| Some((name, param.time()?))) {
-            time.check(self, &format!("params.{name}"), problems);
+            time.check(self, name, problems);
         }
         for (count, (name, login)) in self.logins().enumerate() {
             let path = format!("params.{name}");
@@ -146,7 +149,7 @@ impl Document {
             login.check(self, &path, problems);
             if matches!(name, "position" | "session") {
                 problems.add(path, format!("{{{name}}} has a meaning of its own; give this parameter another name"));
-            } else if !self.uses_placeholder(name) {
+            } else if !self.uses_placeholder(name) && !self.backfill.iter().any(|it| it.uses_placeholder(name)) {
                 let example = format!("headers: {{ Authorization: \"Bearer {{{name}}}\" }}");
                 problems.add(path, format!("is never sent; write {{{name}}} in the source, as in {example}"));
             }

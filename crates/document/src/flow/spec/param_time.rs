@@ -4,7 +4,7 @@ use jiff::{Timestamp, fmt::strtime};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Document, LocalZone, ProblemList, Span, is_default};
+use super::{Document, LocalZone, ProblemList, Span, is_default, placeholders};
 
 /// Maximum length of a format, in bytes.
 const MAX_FORMAT_BYTES: usize = 128;
@@ -20,7 +20,8 @@ pub struct TimeParam {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<String>,
     /// A `strftime` format, such as `%Y-%m-%d`. `%s` gives the seconds since 1970, and `%3f` the milliseconds of the
-    /// second. Default: `%Y-%m-%dT%H:%M:%SZ`, or with `time_zone`, `%Y-%m-%dT%H:%M:%S%:z`.
+    /// second. Default: `%Y-%m-%dT%H:%M:%SZ`, or with `time_zone`, `%Y-%m-%dT%H:%M:%S%:z`. A time in a gap also keeps its
+    /// fraction of a second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<String>,
     /// The IANA name of the zone in which the time is written, such as `Europe/Berlin`. Default: `UTC`.
@@ -38,6 +39,12 @@ pub enum TimeOrigin {
     /// The flow's position, which is a time in ISO 8601 or a number since 1970. While the flow has no position, the time
     /// of the request is used.
     Position,
+    /// The value of `{gap.position}`, in the request of a `backfill`.
+    #[serde(rename = "gap.position")]
+    GapPosition,
+    /// The value of `{gap.end}`, in the request of a `backfill`.
+    #[serde(rename = "gap.end")]
+    GapEnd,
 }
 
 impl TimeParam {
@@ -45,8 +52,10 @@ impl TimeParam {
     pub fn formatted(&self, unix_millis: i64) -> Option<String> {
         let time = Timestamp::from_millisecond(unix_millis.checked_add(self.offset_millis()?)?).ok()?;
         let zone = LocalZone::named(self.time_zone.as_deref().unwrap_or("UTC"))?;
-        let usual = if self.time_zone.is_some() { "%Y-%m-%dT%H:%M:%S%:z" } else { "%Y-%m-%dT%H:%M:%SZ" };
-        strtime::format(self.format.as_deref().unwrap_or(usual), &zone.at(time)).ok()
+        // A backfill that pages backward would skip the rest of a second.
+        let fraction = if matches!(self.from, TimeOrigin::GapPosition | TimeOrigin::GapEnd) { "%.f" } else { "" };
+        let usual = format!("%Y-%m-%dT%H:%M:%S{fraction}{}", if self.time_zone.is_some() { "%:z" } else { "Z" });
+        strtime::format(self.format.as_deref().unwrap_or(&usual), &zone.at(time)).ok()
     }
 
     fn offset_millis(&self) -> Option<i64> {
@@ -55,7 +64,7 @@ impl TimeParam {
         Some(if offset.starts_with('-') { -length } else { length })
     }
 
-    pub(super) fn check(&self, document: &Document, param: &str, problems: &mut ProblemList) {
+    pub(super) fn check(&self, document: &Document, name: &str, problems: &mut ProblemList) {
         let (field, problem) = if self.offset_millis().is_none() {
             ("offset", "is not a duration; write one such as -1d, -30m or 2h")
         } else if self.time_zone.as_deref().is_some_and(|name| LocalZone::named(name).is_none()) {
@@ -66,10 +75,14 @@ impl TimeParam {
             ("format", "is not a strftime format of at most 128 bytes; write one such as %Y-%m-%dT%H:%M:%SZ")
         } else if self.from == TimeOrigin::Position && document.codec.position().is_none() {
             ("from", "requires a position; set the codec's `position` to the field that has each record's time")
+        } else if matches!(self.from, TimeOrigin::GapPosition | TimeOrigin::GapEnd)
+            && (document.backfill.is_none() || document.source_templates().flat_map(placeholders).any(|it| it == name))
+        {
+            ("from", "is known only in the request of a `backfill`")
         } else {
             return;
         };
-        problems.add(format!("{param}.time.{field}"), problem);
+        problems.add(format!("params.{name}.time.{field}"), problem);
     }
 }
 

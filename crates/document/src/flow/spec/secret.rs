@@ -128,6 +128,7 @@ impl HasSecrets for Document {
         if self.codec.redaction_key().is_some() {
             self.codec.redaction_key_mut().into_iter().for_each(&mut *change);
         }
+        self.backfill.iter_mut().for_each(|backfill| backfill.change_secrets(change));
         self.sink.change_secrets(change);
     }
 }

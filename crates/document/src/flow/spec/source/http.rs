@@ -121,6 +121,9 @@ pub struct HttpSource {
     /// to a public https address. Default: no restriction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
+    /// See [`SourceCapabilities::is_history`]. No document can set this.
+    #[serde(skip)]
+    pub is_history: bool,
 }
 
 impl HttpSource {
@@ -219,6 +222,7 @@ impl SourceSettings for HttpSource {
             idle_timeout: (self.every.is_some() || self.has_pages())
                 .then(|| response_timeout.max(MIN_POLL_IDLE_TIMEOUT)),
             reads_bodies: !self.events,
+            is_history: self.is_history,
             end: FeedEnd::Announced,
             ..SourceCapabilities::STREAM
         }

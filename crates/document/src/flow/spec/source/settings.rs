@@ -150,6 +150,8 @@ pub struct SourceCapabilities {
     pub reads_bodies: bool,
     /// The source delivers a stream of bytes, in which only the codec can find the end of a message.
     pub is_byte_stream: bool,
+    /// The source requests a page for a backfill, and yields to the feeds of the same host.
+    pub is_history: bool,
     /// Whether the source can tell that its feed is complete.
     pub end: FeedEnd,
 }
@@ -171,6 +173,7 @@ impl SourceCapabilities {
         idle_timeout: None,
         reads_bodies: false,
         is_byte_stream: false,
+        is_history: false,
         end: FeedEnd::Unknown,
     };
 
