@@ -79,6 +79,8 @@ pub struct Pace {
     banned: Option<FlowId>,
     /// The upstream asked for no new connections before this time.
     silent_until: Moment,
+    /// The upstream asked a backfill to wait until this time, which applies to all backfills.
+    backfills_after: Moment,
     /// The number of connections that have received data and are still open.
     established: usize,
     /// When a flow that had been refused before was last refused again.
@@ -133,6 +135,29 @@ impl Pace {
         note(&mut self.opened, now);
         self.count(now);
         Ok(())
+    }
+
+    /// Like [`Pace::open`], for the request of a backfill. If feeds connect to this upstream too, half of the configured
+    /// limit stays free for them.
+    ///
+    /// # Errors
+    /// Returns the time at which to try again.
+    pub fn open_backfill(&mut self, now: Moment) -> Result<(), Moment> {
+        let spaced = self.limit.and_then(|Limit { connections, window }| {
+            let share = if self.opened.is_empty() { connections } else { connections.div_ceil(2) };
+            Some(self.counted.back()?.after(window / share))
+        });
+        let at = spaced.unwrap_or_default().max(self.limited_until()).max(self.silent_until).max(self.backfills_after);
+        if at > now {
+            return Err(at);
+        }
+        self.count(now);
+        Ok(())
+    }
+
+    /// Records that the upstream refused the request of a backfill, and asked for a delay of `wait`.
+    pub fn refused_backfill(&mut self, now: Moment, wait: Duration) {
+        self.backfills_after = self.backfills_after.max(now.after(wait.max(MAX_UNCONFIRMED_DELAY)));
     }
 
     /// Returns the time from which the configured limit allows another connection.
@@ -259,7 +284,9 @@ impl Pace {
 
     /// Returns true if this state can be dropped, because it no longer affects when the next connection may be opened.
     pub fn is_forgettable(&self, now: Moment) -> bool {
-        self.throttle(now).is_none() && self.flow_delays.values().all(|delay| delay.until <= now)
+        self.throttle(now).is_none()
+            && self.backfills_after <= now
+            && self.flow_delays.values().all(|delay| delay.until <= now)
     }
 
     /// Records that the upstream closed an established connection.

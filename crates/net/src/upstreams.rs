@@ -20,7 +20,13 @@ use tenure_document::{
     moment::Moment,
 };
 use tenure_flow_rules::upstream::{Limit, Pace, Throttle};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{Instant, sleep},
+};
+
+/// How often a backfill checks whether feeds are still waiting to connect.
+const YIELD_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pacing state of all upstream hosts, by `host:port`.
 pub struct Upstreams {
@@ -42,6 +48,9 @@ struct Upstream {
     retry_queue: tokio::sync::Mutex<()>,
     /// The queue for the configured limit, in which readers and the first of the waiting flows take turns.
     limit_queue: tokio::sync::Mutex<()>,
+    /// The queue of backfills. A request holds the lock until its response is read, so that a `Retry-After` arrives
+    /// before the next request is sent.
+    backfill_queue: Arc<tokio::sync::Mutex<()>>,
     waiting: AtomicUsize,
 }
 
@@ -56,6 +65,8 @@ impl Upstreams {
     pub async fn call_for(&self, address: &str, document: &Document) -> ConnectionAttempt {
         if document.sink.capabilities().position == PositionStore::Reader {
             self.call_for_reader(address).await
+        } else if document.source.capabilities().is_history {
+            Box::pin(self.call_for_backfill(address)).await
         } else {
             self.call(address, &document.id).await
         }
@@ -67,14 +78,33 @@ impl Upstreams {
         let is_retry = upstream.pace().was_refused(flow);
         // Few flows are refused, so their larger future is boxed.
         let begun = if is_retry { Box::pin(upstream.retry_turn(flow)).await } else { upstream.turn().await };
-        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: false, is_retry }
+        ConnectionAttempt { upstream, opened: begun, has_data: false, purpose: Purpose::Feed, is_retry }
     }
 
     /// Waits only for the configured limit. A reader expects a response at once, and decides by itself when to retry.
     async fn call_for_reader(&self, address: &str) -> ConnectionAttempt {
         let upstream = self.at(&address.to_ascii_lowercase());
         let begun = upstream.reader_turn().await;
-        ConnectionAttempt { upstream, opened: begun, has_data: false, is_for_reader: true, is_retry: false }
+        ConnectionAttempt { upstream, opened: begun, has_data: false, purpose: Purpose::Reader, is_retry: false }
+    }
+
+    /// Waits until no other backfill has a request open, no feed is waiting, and the host's limits allow a request.
+    async fn call_for_backfill(&self, address: &str) -> ConnectionAttempt {
+        let upstream = self.at(&address.to_ascii_lowercase());
+        let purpose = Purpose::Backfill { _turn: Arc::clone(&upstream.backfill_queue).lock_owned().await };
+        loop {
+            let now = upstream.now();
+            let opened = match upstream.waiting.load(Ordering::Relaxed) {
+                0 => upstream.pace().open_backfill(now),
+                _ => Err(now.after(YIELD_INTERVAL)),
+            };
+            match opened {
+                Ok(()) => {
+                    return ConnectionAttempt { upstream, opened: now, has_data: false, purpose, is_retry: false };
+                }
+                Err(at) => sleep(at.since(now)).await,
+            }
+        }
     }
 
     /// Returns the reason why a new connection to `host:port` is being delayed, if it is.
@@ -134,6 +164,7 @@ impl Upstreams {
             queue: tokio::sync::Mutex::default(),
             retry_queue: tokio::sync::Mutex::default(),
             limit_queue: tokio::sync::Mutex::default(),
+            backfill_queue: Arc::default(),
             waiting: AtomicUsize::new(0),
         });
         known.insert(address.to_owned(), Arc::clone(&upstream));
@@ -227,10 +258,19 @@ pub struct ConnectionAttempt {
     opened: Moment,
     /// True once any data has been received.
     has_data: bool,
-    /// Whether the connection serves a reader's request. Its outcome then has no effect on the pacing.
-    is_for_reader: bool,
+    purpose: Purpose,
     /// Whether the upstream refused the flow's previous connection.
     is_retry: bool,
+}
+
+/// What a connection is for. Only the outcome of a feed's connection affects the pacing of feeds.
+enum Purpose {
+    Feed,
+    /// The request of a `serve` sink's reader.
+    Reader,
+    Backfill {
+        _turn: OwnedMutexGuard<()>,
+    },
 }
 
 impl Drop for ConnectionAttempt {
@@ -269,6 +309,9 @@ impl ConnectionAttempt {
     /// Records that the upstream's response asked `flow` for a delay of `wait`. If the upstream turns out to refuse
     /// other flows too, all flows wait for up to `shared`.
     pub(crate) fn was_told_to_wait(&self, flow: &FlowId, wait: Duration, shared: Duration) {
+        if let Purpose::Backfill { .. } = self.purpose {
+            self.upstream.pace().refused_backfill(self.upstream.now(), wait);
+        }
         self.learn(|pace, now| match self.is_retry {
             true => pace.refused_retry(now, flow, wait),
             false => pace.refused_one(now, self.opened, flow, wait, shared),
@@ -298,7 +341,7 @@ impl ConnectionAttempt {
     }
 
     fn learn(&self, record: impl FnOnce(&mut Pace, Moment)) {
-        if !self.is_for_reader {
+        if let Purpose::Feed = self.purpose {
             record(&mut self.upstream.pace(), self.upstream.now());
         }
     }
@@ -334,6 +377,42 @@ mod tests {
             assert_eq!(start.elapsed().as_secs(), 2, "{status}");
             upstreams.call("h:1", &flow("bad")).await;
             assert_eq!(start.elapsed().as_secs(), seconds, "{status}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_after_header_for_one_backfill_delays_all_backfills_and_no_feed() {
+        let (upstreams, start) = (Upstreams::new(BTreeMap::new()), Instant::now());
+        let refused = async {
+            let call = upstreams.call_for_backfill("h:1").await;
+            sleep(Duration::from_secs(1)).await;
+            let response = HttpErrorResponse { status: 429, phrase: "", retry_after: Some("90"), location: None };
+            response.apply_backoff(&call, &flow("a"));
+            upstreams.call("h:1", &flow("a")).await;
+            start.elapsed().as_secs()
+        };
+        let other = async {
+            upstreams.call_for_backfill("h:1").await;
+            start.elapsed().as_secs()
+        };
+        assert_eq!(tokio::join!(biased; refused, other), (1, 91));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backfills_leave_half_of_a_limit_to_the_feeds_of_the_same_host() {
+        for (has_feeds, seconds) in [(false, 19), (true, 40)] {
+            let (upstreams, start) =
+                (Upstreams::new([("h".to_owned(), "10/10s".parse().unwrap())].into()), Instant::now());
+            if has_feeds {
+                upstreams.call("h:1", &flow("f")).await;
+            }
+            for _ in 0..20 {
+                upstreams.call_for_backfill("h:1").await;
+            }
+            for _ in 0..if has_feeds { 5 } else { 0 } {
+                upstreams.call("h:1", &flow("f")).await;
+            }
+            assert_eq!(start.elapsed().as_secs(), seconds);
         }
     }
 
