@@ -219,6 +219,7 @@ mod tests {
             position_after: None,
             records: None,
             missing: None,
+            backfill: None,
         };
         Event::GapWritten { gap: Box::new(gap), is_late }
     }

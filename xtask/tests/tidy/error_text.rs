@@ -27,6 +27,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cli/src/commands/failure.rs", &["is_legacy_unknown_parameter"]),
     ("cli/src/commands/top/activity.rs", &["legacy_state"]),
     ("codec/src/stored_error.rs", &["parse_stored_error", "stored_form"]),
+    ("flow-rules/src/gap/backfill.rs", &["stored_detail", "with_stored_progress"]),
     ("flow-rules/src/vitals.rs", &["parse_legacy_silence"]),
     // The library or the server offers no code.
     ("node/src/documents/diagnosis.rs", &["explain_untagged"]),

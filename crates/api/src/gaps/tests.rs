@@ -29,6 +29,7 @@ fn gap(kind: GapKind, reason: &str, started_at: SinkTime, ended_at: Option<SinkT
         position_after: None,
         records: None,
         missing: None,
+        backfill: None,
     }
 }
 

@@ -132,6 +132,7 @@ impl GapSubject {
             position_after: None,
             records: None,
             missing: None,
+            backfill: None,
         })
     }
 

@@ -13,8 +13,8 @@ use tenure_document::{
 };
 
 use super::{
-    BacklogOutcome, Gap, GapKey, GapKind, GapRecords, InstantGap, Interruption, ResumeEvidence, SinkTime, SourceFacts,
-    TakeoverEvidence, reasons,
+    BackfillProgress, BacklogOutcome, Gap, GapKey, GapKind, GapRecords, InstantGap, Interruption, ResumeEvidence,
+    SinkTime, SourceFacts, TakeoverEvidence, reasons,
 };
 
 /// A write that takes at least this long counts as an interruption, even though the flow stays connected.
@@ -143,14 +143,54 @@ pub enum GapEvent {
         gap: InstantGap,
     },
     /// An earlier holder's backlog has arrived or is lost. This concerns earlier gaps, so [`record`] leaves it to
-    /// [`BacklogOutcome::apply`].
+    /// [`GapEvent::revise`].
     EarlierBacklog(BacklogOutcome),
+    /// A user's request for a backfill needs a row. It is ignored while the flow is in a gap.
+    BackfillRequested {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// The requested range.
+        progress: Box<BackfillProgress>,
+    },
+    /// A backfill has advanced. This concerns an earlier gap too.
+    Backfilled {
+        /// The gap.
+        key: GapKey,
+        /// When that gap has ended.
+        ended_at: SinkTime,
+        /// The progress.
+        progress: Box<BackfillProgress>,
+    },
 }
 
 impl GapEvent {
     /// Whether the event concerns records that were lost within a run. Nothing else would show that they are missing.
     pub fn reports_loss(&self) -> bool {
         matches!(self, GapEvent::Instant { .. } | GapEvent::Rewound { .. } | GapEvent::EarlierBacklog(_))
+    }
+
+    /// If [`GapEvent::revise`] applies the event, returns the time before which no affected gap has ended.
+    pub fn revises_since(&self) -> Option<SinkTime> {
+        match self {
+            GapEvent::EarlierBacklog(outcome) => Some(outcome.since()),
+            GapEvent::Backfilled { ended_at, .. } => Some(*ended_at),
+            _ => None,
+        }
+    }
+
+    /// Applies an event that concerns earlier gaps. They are ordered by key.
+    pub fn revise(&self, gaps: &mut [Gap], now: SinkTime) {
+        match self {
+            GapEvent::EarlierBacklog(outcome) => {
+                gaps.iter_mut().for_each(Gap::uncover);
+                outcome.apply(gaps, now);
+                gaps.iter_mut().for_each(Gap::cover);
+            }
+            GapEvent::Backfilled { key, progress, .. } => {
+                gaps.iter_mut().filter(|gap| gap.key == *key).for_each(|gap| gap.note_backfill(progress));
+            }
+            _ => (),
+        }
     }
 }
 
@@ -176,6 +216,7 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
     if gaps.last().is_some_and(|latest| latest.key.token > token) && !matches!(event, GapEvent::Fetched(_)) {
         return; // A later holder has already written to the ledger.
     }
+    gaps.iter_mut().for_each(Gap::uncover);
     let mut ledger = FlowGaps { gaps, flow, token, clock };
     match event {
         GapEvent::Claimed { before, interruptions } => {
@@ -216,8 +257,10 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
             ledger.silence(*seq, (*from, *to), *has_recovered, position)
         }
         GapEvent::Instant { seq, at, gap } => ledger.note_instant(*seq, *at, gap),
-        GapEvent::EarlierBacklog(_) => (),
+        GapEvent::BackfillRequested { seq, progress } => ledger.note_request(*seq, progress),
+        GapEvent::EarlierBacklog(_) | GapEvent::Backfilled { .. } => (),
     }
+    gaps.iter_mut().for_each(Gap::cover);
 }
 
 struct FlowGaps<'g> {
@@ -254,6 +297,7 @@ impl FlowGaps<'_> {
             position_after: None,
             records: None,
             missing: None,
+            backfill: None,
         }
     }
 
@@ -337,9 +381,25 @@ impl FlowGaps<'_> {
             // Another holder may have closed the gap since.
             let has_ended = |known: &Gap| known.key == gap.key && known.ended_at.is_some();
             if gap.ended_at.is_some() || !self.gaps.iter().any(has_ended) {
+                let mut gap = gap.clone();
+                gap.uncover();
                 gap.put_into(self.gaps);
             }
         }
+    }
+
+    fn note_request(&mut self, seq: u64, progress: &BackfillProgress) {
+        let is_known = |gap: &Gap| gap.backfill.as_ref().is_some_and(|known| known.request == progress.request);
+        if self.open_gap().is_some() || self.gaps.iter().any(is_known) {
+            return;
+        }
+        let (now, detail) = (self.clock.sink, "a user has requested a backfill");
+        let request = Interruption::new(GapKind::Stopped, reasons::BACKFILL_REQUESTED, detail, Some(self.clock.node));
+        let gap = self.next_gap(seq, &request, now);
+        let unchanged = self.gaps.last().filter(|previous| previous.key.seq == seq);
+        let last_commit_at = unchanged.map_or(Some(now), |previous| previous.last_commit_at);
+        let backfill = Some(Box::new(progress.clone()));
+        self.gaps.push(Gap { ended_at: Some(gap.started_at), last_commit_at, backfill, ..gap });
     }
 
     /// Gives the lost commits a row of their own, which starts at the last commit that the sink has kept. The gap that
@@ -390,8 +450,10 @@ impl FlowGaps<'_> {
     }
 
     fn resume(&mut self, opened: Moment, committed: Option<Moment>, evidence: &ResumeEvidence) {
-        let is_within_a_run =
-            |gap: &Gap| [reasons::SINK_STALLED, Code::NumbersSkipped.as_str()].contains(&gap.reason.as_str());
+        let is_within_a_run = |gap: &Gap| {
+            [reasons::SINK_STALLED, reasons::BACKFILL_REQUESTED, Code::NumbersSkipped.as_str()]
+                .contains(&gap.reason.as_str())
+        };
         let Some(gap) = self.gaps.last_mut().filter(|gap| !is_within_a_run(gap)) else { return };
         let first = evidence.positions.first();
         // A late record can lower the first of a feed's consecutive numbers. The first positions of an adopted reader can
@@ -486,6 +548,7 @@ impl FlowGaps<'_> {
         let window = if is_lasting { SKIP_MERGE_WINDOW } else { LOSS_MERGE_WINDOW };
         let is_recent_loss = |gap: &&mut Gap| {
             gap.reason == reason
+                && loss.preceding.is_none()
                 && reason != Code::SourceClosed.as_str()
                 && gap.key.token == token
                 && gap.started_at >= time - window.as_millis() as i64
@@ -502,8 +565,8 @@ impl FlowGaps<'_> {
         let gap = self.next_gap(seq, &Interruption::new(GapKind::Failure, reason, &loss.detail, Some(at)), time);
         self.gaps.push(Gap {
             ended_at: Some(gap.started_at),
-            last_commit_at: Some(time),
-            position_before: loss.position_before.clone(),
+            last_commit_at: Some(loss.preceding.as_ref().map_or(time, |it| time - it.age.as_millis() as i64 - 1)),
+            position_before: loss.position_before.clone().or_else(|| loss.preceding.as_ref()?.position.clone()),
             position_after: loss.position_after.clone(),
             records: Some(loss.records),
             missing: loss.count,

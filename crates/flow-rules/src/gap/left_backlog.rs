@@ -200,7 +200,7 @@ fn is_interruption(gap: &Gap) -> bool {
 fn is_proven_complete(gap: &Gap) -> bool {
     let jump = gap.position_before.as_deref().zip(gap.position_after.as_deref()).and_then(|(a, b)| distance(a, b));
     match gap.records {
-        Some(GapRecords::Replayed) => true,
+        Some(GapRecords::Replayed | GapRecords::Backfilled) => true,
         Some(GapRecords::Delayed) => gap.kind != GapKind::Planned || jump.is_some_and(|jump| jump <= 1),
         Some(GapRecords::Missing | GapRecords::Unknown) | None => false,
     }
@@ -231,6 +231,7 @@ mod tests {
             position_after: positions.map(|(_, after)| after.to_string()),
             records: Some(records),
             missing: positions.filter(|_| records == Missing).map(|(before, after)| after - before - 1),
+            backfill: None,
         }
     }
 

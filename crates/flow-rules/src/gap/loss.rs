@@ -63,6 +63,29 @@ pub struct InstantGap {
     pub(super) count: Option<u64>,
     pub(super) position_before: Option<String>,
     pub(super) position_after: Option<String>,
+    pub(super) preceding: Option<Box<PrecedingRecord>>,
+}
+
+/// A stored record that arrived before those of an [`InstantGap`], and at which a backfill can therefore start.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PrecedingRecord {
+    /// The record's position.
+    pub position: Option<String>,
+    /// How long before the gap's time it arrived.
+    pub age: Duration,
+}
+
+impl GapEvent {
+    /// Notes where the backfill of an [`InstantGap`] starts. Such a gap is not merged with an earlier one.
+    #[must_use]
+    pub fn preceded_by(mut self, record: Option<PrecedingRecord>) -> GapEvent {
+        if let GapEvent::Instant { gap, .. } = &mut self
+            && gap.reason != reasons::REJECTED_DELETED
+        {
+            gap.preceding = record.map(Box::new);
+        }
+        self
+    }
 }
 
 impl LossCause {
@@ -119,7 +142,7 @@ impl RecordLoss {
         };
         // A lost session may have had no messages, and a missing file may have been loaded.
         let records = if count.is_some() { GapRecords::Missing } else { GapRecords::Unknown };
-        let gap = InstantGap { reason, records, detail, count, position_before, position_after };
+        let gap = InstantGap { reason, records, detail, count, position_before, position_after, preceding: None };
         GapEvent::Instant { seq, at, gap }
     }
 }
@@ -143,7 +166,15 @@ impl InstantGap {
     }
 
     fn without_loss(reason: &'static str, records: GapRecords, detail: String) -> InstantGap {
-        InstantGap { reason, records, detail, count: None, position_before: None, position_after: None }
+        InstantGap {
+            reason,
+            records,
+            detail,
+            count: None,
+            position_before: None,
+            position_after: None,
+            preceding: None,
+        }
     }
 }
 

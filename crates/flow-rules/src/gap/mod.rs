@@ -9,6 +9,7 @@
 
 mod acknowledged;
 pub mod availability;
+mod backfill;
 mod backlog_event;
 mod evidence;
 mod ledger;
@@ -30,11 +31,12 @@ use tenure_document::{
 
 pub use self::{
     acknowledged::AcknowledgedLoss,
+    backfill::{BackfillProgress, BackfillRequest, Shortfall},
     backlog_event::BacklogEvent,
     evidence::{ResumeEvidence, SAMPLED_POSITIONS, TakeoverEvidence, distance as position_distance},
     ledger::{FenceBefore, GapEvent, LostCommits, STALL_THRESHOLD, SinkClock, record},
     left_backlog::{BacklogOutcome, LEFT_BACKLOG_TIMEOUT, LateRecords, LeftBacklog},
-    loss::{InstantGap, LossCause, RecordLoss},
+    loss::{InstantGap, LossCause, PrecedingRecord, RecordLoss},
     rereading::{ComparePositions, GapsAhead, ReadPositions, without_recounts},
     source_facts::SourceFacts,
 };
@@ -81,6 +83,8 @@ pub mod reasons {
     pub const REJECTED_DELETED: &str = "rejected_deleted";
     /// The backlog of an earlier holder was stored after newer records.
     pub const STORED_LATE: &str = "stored_late";
+    /// A user has asked the flow to fill a range from the feed's history. The flow was not interrupted.
+    pub const BACKFILL_REQUESTED: &str = "backfill_requested";
 }
 
 /// One interruption of a flow, which is one row of the table `tenure_gaps`. An object store keeps it as JSON.
@@ -115,6 +119,9 @@ pub struct Gap {
     pub records: Option<GapRecords>,
     /// The number of missing records, if `records` is [`GapRecords::Missing`] and the number is known.
     pub missing: Option<u64>,
+    /// The progress of the gap's backfill, once it has begun.
+    #[serde(skip)]
+    pub backfill: Option<Box<BackfillProgress>>,
 }
 
 /// The primary key of a gap, apart from its flow. A later gap has a higher key.
@@ -155,6 +162,8 @@ pub enum GapRecords {
     /// The connection stayed open, a second one overlapped with it, or no poll was left out, so the records were only
     /// stored late.
     Delayed,
+    /// The feed's history has supplied all records from before the gap until after it.
+    Backfilled,
 }
 
 /// What a node knows about why a flow was not running, at the time when the node claims the flow's fence.
@@ -219,7 +228,8 @@ impl Gap {
     /// True if records are known to be lost, even if their number is unknown.
     pub fn is_loss(&self) -> bool {
         // A broker that has lost a session cannot report how many messages it had.
-        self.records == Some(GapRecords::Missing) || self.reason == Code::Gap.as_str()
+        self.records == Some(GapRecords::Missing)
+            || self.reason == Code::Gap.as_str() && self.records != Some(GapRecords::Backfilled)
     }
 }
 
@@ -247,12 +257,13 @@ impl GapRecords {
             GapRecords::Missing => "missing",
             GapRecords::Unknown => "unknown",
             GapRecords::Delayed => "delayed",
+            GapRecords::Backfilled => "backfilled",
         }
     }
 
     /// Parses a stored name. A name that this release does not know becomes `Unknown`.
     pub fn parse(name: &str) -> GapRecords {
-        let known = [GapRecords::Replayed, GapRecords::Missing, GapRecords::Delayed];
+        let known = [GapRecords::Replayed, GapRecords::Missing, GapRecords::Delayed, GapRecords::Backfilled];
         known.into_iter().find(|it| it.as_str() == name).unwrap_or(GapRecords::Unknown)
     }
 }

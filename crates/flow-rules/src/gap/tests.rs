@@ -613,6 +613,7 @@ fn numbers_that_are_skipped_again_after_a_rewind_are_counted_once() {
         position_after: Some((before + 11).to_string()),
         records: Some(Missing),
         missing: Some(10),
+        backfill: None,
         ..seek.clone()
     };
     let count = |gaps: Vec<Gap>| without_recounts(gaps).iter().filter_map(|gap| gap.missing).sum::<u64>();

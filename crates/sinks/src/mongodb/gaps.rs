@@ -97,7 +97,8 @@ pub(super) fn key(gap: &Gap) -> Document {
 pub(super) fn document(gap: &Gap) -> Document {
     let mut document = key(gap);
     document.extend(doc! {
-        "kind": gap.kind.as_str(), "reason": &gap.reason, "detail": &gap.detail, "last_error": gap.last_error.as_deref(),
+        "kind": gap.kind.as_str(), "reason": &gap.reason, "detail": &*gap.stored_detail(),
+        "last_error": gap.last_error.as_deref(),
         "started_at": DateTime::from_millis(gap.started_at), "is_start_exact": gap.is_start_exact,
         "ended_at": gap.ended_at.map(DateTime::from_millis),
         "last_commit_at": gap.last_commit_at.map(DateTime::from_millis),
@@ -113,7 +114,7 @@ pub(super) fn parsed(document: &Document) -> Option<Gap> {
     let text = |name| document.get_str(name).ok().map(str::to_owned);
     let time = |name| document.get_datetime(name).ok().map(|time| time.timestamp_millis());
     let (seq, part) = (number(document, "seq")?, number(document, "part")? as u32);
-    Some(Gap {
+    let gap = Gap {
         flow: FlowId::new(&text("flow")?).ok()?,
         key: GapKey { token: token(document)?, seq, part },
         kind: GapKind::parse(&text("kind")?),
@@ -128,7 +129,9 @@ pub(super) fn parsed(document: &Document) -> Option<Gap> {
         position_after: text("position_after"),
         records: text("records").as_deref().map(GapRecords::parse),
         missing: number(document, "missing"),
-    })
+        backfill: None,
+    };
+    Some(gap.with_stored_progress())
 }
 
 /// Classifies the error of a command on the collection.

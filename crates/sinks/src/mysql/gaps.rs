@@ -93,7 +93,7 @@ fn select(condition: &str) -> String {
 
 fn values(gap: &Gap) -> String {
     let value = |(_, field)| match field {
-        GapField::Text(of) => or_null(of(gap).map(literal)),
+        GapField::Text(of) => or_null(of(gap).as_deref().map(literal)),
         GapField::Integer(of) => or_null(of(gap).map(|number| number.to_string())),
         GapField::Time(of) => or_null(of(gap).map(from_millis)),
         GapField::Flag(of) => of(gap).to_string(),

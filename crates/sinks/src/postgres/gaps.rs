@@ -136,7 +136,7 @@ pub(super) async fn upsert(shared: &Shared, session: &Session, gaps: &[Gap]) -> 
     );
     let arrays = COLUMNS.map(|(_, field)| match field {
         GapField::Text(of) => {
-            (array(gaps, |gap| of(gap).map(|text| storable(text, session.holds_unicode))), Type::TEXT_ARRAY)
+            (array(gaps, |gap| of(gap).map(|text| storable(&text, session.holds_unicode))), Type::TEXT_ARRAY)
         }
         GapField::Integer(of) => (array(gaps, of), Type::INT8_ARRAY),
         GapField::Time(of) => (array(gaps, |gap| of(gap).map(system_time)), Type::TIMESTAMPTZ_ARRAY),

@@ -63,7 +63,7 @@ pub(super) fn store(db: &Connection, gaps: &[Gap]) -> rusqlite::Result<()> {
     let mut grown = BTreeSet::new();
     for gap in gaps {
         let row = COLUMNS.map(|(_, field)| match field {
-            GapField::Text(of) => Value::from(of(gap).map(str::to_owned)),
+            GapField::Text(of) => Value::from(of(gap).map(String::from)),
             GapField::Integer(of) | GapField::Time(of) => of(gap).into(),
             GapField::Flag(of) => of(gap).into(),
         });

@@ -172,6 +172,7 @@ pub(crate) async fn a_claim_opens_a_gap_at_the_last_commit_and_a_later_event_clo
         position_after: None,
         records: None,
         missing: None,
+        backfill: None,
     };
     assert_eq!(opened, expected);
 

@@ -176,6 +176,7 @@ fn a_gap_is_reported_as_data_loss_only_if_records_are_known_to_be_missing() {
                 position_after: None,
                 records: Some(records),
                 missing,
+                backfill: None,
             });
         }
         loss.problem().map(|problem| problem.detail)

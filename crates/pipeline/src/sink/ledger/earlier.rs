@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tenure_document::id::FlowId;
 use tenure_flow_rules::{
-    gap::{BacklogOutcome, Gap, GapEvent, MAX_GAPS_PER_FLOW},
+    gap::{Gap, GapEvent, MAX_GAPS_PER_FLOW},
     grant::Grant,
 };
 use tracing::warn;
@@ -21,22 +21,24 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(600);
 const READ_MARGIN_MS: i64 = 60_000;
 
 impl Ledger {
-    /// Like [`Ledger::record_loss`], for a [`GapEvent::EarlierBacklog`]. The earlier gaps are read from `archive`.
+    /// Like [`Ledger::record_loss`], for an event that [revises](GapEvent::revise) earlier gaps. Those are read from `archive`.
     pub(crate) fn revise(&self, grant: &Grant, event: GapEvent, gauge: &Arc<Gauge>, archive: Arc<dyn Archive>) {
         let job = LedgerJob::Record(grant.token, event, self.0.world.now(), Arc::downgrade(gauge));
         self.push_with_archive(grant.flow.clone(), job, Some(archive));
     }
 
-    /// Applies the [`GapEvent::EarlierBacklog`] events among `jobs`, whose other events must be written already.
+    /// Applies the events among `jobs` that revise earlier gaps. The other events must be written already.
     pub(super) async fn revise_earlier_gaps(&self, jobs: &[(FlowId, LedgerJob)]) {
-        let mut outcomes = BTreeMap::<&FlowId, Vec<&BacklogOutcome>>::new();
+        let mut outcomes = BTreeMap::<&FlowId, Vec<&GapEvent>>::new();
         for (flow, job) in jobs {
-            if let LedgerJob::Record(_, GapEvent::EarlierBacklog(outcome), ..) = job {
+            if let LedgerJob::Record(_, outcome, ..) = job
+                && outcome.revises_since().is_some()
+            {
                 outcomes.entry(flow).or_default().push(outcome);
             }
         }
         let archive = outcomes.keys().find_map(|flow| self.queue().unwritten.get(*flow)?.archive.clone());
-        let since = outcomes.values().flatten().map(|outcome| outcome.since()).min();
+        let since = outcomes.values().flatten().filter_map(|outcome| outcome.revises_since()).min();
         let Some(since) = since else { return };
         let Some(archive) = archive else { return warn_of_stale_counts("the table was unavailable for too long") };
         let read = || {
@@ -48,7 +50,7 @@ impl Ledger {
         let mut revised = stored.clone();
         for gaps in revised.chunk_by_mut(|a, b| a.flow == b.flow) {
             for outcome in outcomes.get(&gaps[0].flow).into_iter().flatten() {
-                outcome.apply(gaps, now);
+                outcome.revise(gaps, now);
             }
         }
         let changed: Vec<Gap> =
@@ -61,7 +63,8 @@ impl Ledger {
             return;
         }
         for (flow, job) in jobs {
-            if let LedgerJob::Record(_, GapEvent::EarlierBacklog(_), _, gauge) = job
+            if let LedgerJob::Record(_, event, _, gauge) = job
+                && event.revises_since().is_some()
                 && changed.iter().any(|gap| gap.flow == *flow)
                 && let Some(gauge) = gauge.upgrade()
             {
