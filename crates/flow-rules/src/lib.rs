@@ -7,10 +7,12 @@
 //! 2. [`attempts`], [`supervisor`]: what happens when a connection or a pipeline ends; [`upstream`]: rate limits on
 //!    connections to one host.
 //! 3. [`scope`], [`checkpoint`], [`last_commit`]: where a flow resumes.
-//! 4. [`backlog`], [`continuity`], [`gap`]: how a live feed is kept complete, and how interruptions are recorded.
+//! 4. [`backlog`], [`continuity`], [`gap`]: how a live feed is kept complete, and how interruptions are recorded;
+//!    [`backfill`]: how gaps are filled from a feed's history.
 //! 5. [`vitals`]: whether a flow is storing rows, and if not, why; [`problems`]: the set of everything that is wrong.
 
 pub mod attempts;
+pub mod backfill;
 pub mod backlog;
 pub mod broker;
 pub mod checkpoint;

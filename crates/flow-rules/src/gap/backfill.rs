@@ -42,6 +42,9 @@ pub struct BackfillProgress {
     /// How many numbers within the range no page has had, if the feed numbers its records consecutively.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lacking: Option<u64>,
+    /// With a range of times: the first and the last number of each run of those numbers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) absent: Vec<(u64, u64)>,
     /// Why the range is not complete, as far as that is known yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shortfall: Option<Shortfall>,

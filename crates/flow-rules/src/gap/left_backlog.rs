@@ -187,6 +187,10 @@ fn count_as_missing(gaps: &mut [Gap], seq: u64, since: SinkTime, count: Option<u
     {
         (gap.started_at, gap.is_start_exact) = (start, false);
     }
+    // Gaps do not overlap, but a backfill must know that the backlog is older than the end of the previous gap.
+    if since < earliest {
+        gap.last_commit_at = Some(gap.last_commit_at.map_or(since, |at| at.min(since)));
+    }
 }
 
 /// True if the gap is a time in which the flow had no writer, as opposed to an event within a run.
