@@ -425,6 +425,8 @@ pub struct Batch {
     pub replayed: Box<[RejectedId]>,
     /// Whether a replay is in progress. The sink must then leave the records of earlier tokens unchanged.
     pub is_during_replay: bool,
+    /// Whether the batch is a page of the feed's history.
+    pub is_backfill: bool,
     /// The position after the last record. `None` leaves the stored position unchanged.
     pub position: Option<Position>,
     /// Identifies the flow's last record once this batch is stored. It replaces the stored tag.
@@ -482,6 +484,11 @@ impl Batch {
     /// Returns true if the batch contains nothing to commit.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.rejected.is_empty() && self.position.is_none() && self.replayed.is_empty()
+    }
+
+    /// True if the batch is written beside the feed. Its records can be read again, and say nothing about the feed.
+    pub fn is_beside_feed(&self) -> bool {
+        self.is_backfill || !self.replayed.is_empty()
     }
 
     /// Notes that a message ends after the rows added so far. `has_moved` is true if it advanced the position.

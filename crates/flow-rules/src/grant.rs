@@ -15,7 +15,7 @@ use tenure_document::{
 
 use crate::{
     continuity::ReaderId,
-    gap::{FenceBefore, Interruption, LeftBacklog, SinkTime},
+    gap::{BackfillRequest, FenceBefore, Interruption, LeftBacklog, SinkTime},
     last_commit::LastCommit,
     scope::TableSwitch,
 };
@@ -64,7 +64,8 @@ pub struct Grant {
     pub on_lease_loss: OnLeaseLoss,
     /// The time until which the holder's session is known to be valid.
     pub validity: Validity,
-    /// What is needed only for the first claim under this grant. The pipeline removes it after that claim.
+    /// What is needed only for the first claim under this grant. The pipeline removes it after that claim, except for
+    /// what a backfill needs.
     pub context: Option<Arc<ClaimContext>>,
 }
 
@@ -77,6 +78,8 @@ pub struct ClaimContext {
     pub seek: Option<Box<str>>,
     /// See `tenure_control::store_entry::Flow::replay`.
     pub replay: Option<Token>,
+    /// See `tenure_control::store_entry::Flow::backfill`.
+    pub backfill: Option<Box<BackfillRequest>>,
     /// See [`crate::scope::ScopeHistory::carried`].
     pub carried: Vec<String>,
     /// Present if the previous holder may still be running. The claim fills in when that holder last changed the fence.

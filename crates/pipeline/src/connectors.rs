@@ -124,7 +124,8 @@ impl Connectors {
     pub async fn report_loss(&self, grant: &Grant, spec: Option<Arc<Spec>>, loss: RecordLoss) -> Result<(), Reason> {
         let sink = OptionFuture::from(spec.map(|spec| self.sinks.open(spec))).await.transpose();
         let ledger = sink.iter().flatten().find_map(|sink| sink.ledger());
-        LossReport { grant, seq: 0, at: self.world.now(), ledger, gauge: None, archive: None }.send(loss);
+        LossReport { grant, seq: 0, at: self.world.now(), ledger, gauge: None, archive: None, preceding: None }
+            .send(loss);
         sink.map(drop)
     }
 

@@ -2,7 +2,9 @@
 
 use encoding_rs::Encoding;
 use serde::{Deserialize, Serialize};
-use tenure_codec::decoder::{BrokerFacts, Frame, FrameDefect, HeaderVisitor, MessageMetadata};
+use tenure_codec::decoder::{BrokerFacts, Frame, FrameDefect, FrameSplitter, HeaderVisitor, MessageMetadata};
+
+use crate::source::{Chunk, End};
 
 /// One thing that a reader has received or observed.
 #[derive(Clone, PartialEq, Debug)]
@@ -29,6 +31,37 @@ pub(crate) enum FeedEntry<'a> {
     Header(&'a str),
     /// An encoded [`BrokerEntry`]. Only a backlog has these entries.
     Broker(&'a [u8]),
+}
+
+/// Passes the entries that a chunk completes to `take`.
+pub(crate) fn split(
+    splitter: &mut FrameSplitter,
+    Chunk { mut bytes, end }: Chunk<'_>,
+    mut take: impl FnMut(FeedEntry<'_>),
+) {
+    let defective = |defect| Some(splitter.defective(bytes.into(), defect));
+    let single = match end {
+        End::Position => return take(FeedEntry::Position(bytes)),
+        End::PollStart => return take(FeedEntry::PollStart(bytes)),
+        End::Oversized(length) => defective(FrameDefect::Oversized(length)),
+        End::Undecodable(error) => defective(FrameDefect::Undecodable(error.to_string().into())),
+        End::Record => splitter.message(bytes),
+        End::Open | End::Closed | End::Broken => None,
+    };
+    let mut take = |frame: Frame<'_>| take(FeedEntry::Frame(frame));
+    if let Some(frame) = single {
+        return take(frame);
+    }
+    splitter.look_ahead(bytes);
+    while let Some(frame) = splitter.next(&mut bytes) {
+        take(frame);
+    }
+    match end {
+        End::Open | End::Oversized(_) | End::Undecodable(_) | End::Position | End::PollStart => (),
+        End::Broken => splitter.cut_off().into_iter().for_each(take),
+        End::Record => splitter.end_message(take),
+        End::Closed => splitter.close(take),
+    }
 }
 
 /// What a broker's live feed delivers besides frames. The encoding is part of the spool's format.

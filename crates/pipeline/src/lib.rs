@@ -11,6 +11,7 @@
 //! futures that are passed to it. The group committer for sinks ([`committer`]) is a pure state machine, and the
 //! database drivers around it only execute SQL.
 
+pub mod backfill;
 pub mod backlog;
 pub mod committer;
 pub mod committer_task;

@@ -6,7 +6,10 @@
 use std::sync::Arc;
 
 use tenure_document::moment::Moment;
-use tenure_flow_rules::{gap::RecordLoss, grant::Grant};
+use tenure_flow_rules::{
+    gap::{PrecedingRecord, RecordLoss},
+    grant::Grant,
+};
 use tracing::warn;
 
 use crate::{
@@ -28,18 +31,20 @@ pub struct LossReport<'a> {
     pub gauge: Option<&'a Arc<Gauge>>,
     /// Reads the flow's earlier gaps. It is needed only for a loss that belongs to one of them.
     pub archive: Option<Arc<dyn Archive>>,
+    /// The record from which a backfill would fetch the lost ones.
+    pub preceding: Option<PrecedingRecord>,
 }
 
 impl LossReport<'_> {
     /// Logs the loss, raises the flow's warning, and queues the gap for the ledger.
     pub fn send(self, loss: RecordLoss) {
-        let LossReport { grant, seq, at, ledger, gauge, archive } = self;
+        let LossReport { grant, seq, at, ledger, gauge, archive, preceding } = self;
         warn!(flow = %grant.flow, records = loss.count, cause = loss.detail.as_str(), "records are missing");
         if let Some((gauge, warning)) = gauge.zip(loss.warning()) {
             gauge.set_loss(at, warning);
         }
         let Some(ledger) = ledger else { return };
-        let event = loss.into_event(seq, at);
+        let event = loss.into_event(seq, at).preceded_by(preceding);
         match (gauge, archive) {
             (Some(gauge), Some(archive)) => ledger.revise(grant, event, gauge, archive),
             (Some(gauge), None) => ledger.record_loss(grant, event, gauge),

@@ -76,7 +76,7 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
             (Arc::clone(&self.table), self.rejections.clone(), Arc::clone(&self.retries));
         let (grant, until, division) = (permit.grant.clone(), permit.until.cloned(), self.division.clone());
         Box::pin(async move {
-            let is_replay = !batch.replayed.is_empty();
+            let is_replay = batch.is_beside_feed();
             let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
             let (rows, unreadable) = (batch.rows.len() as u64, batch.rejected.len() as u64);
             let load = NewLoad { batch, rejected_before, retries: Arc::clone(&retries), division: division.clone() };

@@ -260,7 +260,7 @@ impl<T: OwnLoad> Payload for Load<T> {
     }
 
     fn is_replay(&self) -> bool {
-        !self.batch.replayed.is_empty()
+        self.batch.is_beside_feed()
     }
 
     fn outlasts(&self, error: &Reason) -> bool {

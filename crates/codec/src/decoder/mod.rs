@@ -62,6 +62,7 @@ mod router;
 mod routing_tests;
 mod row;
 mod scan;
+mod selected_range;
 mod splitter;
 mod steps;
 #[cfg(test)]
@@ -87,6 +88,7 @@ pub use redaction::FieldRedactor;
 pub use repeats::Repeats;
 pub use replay::{Replayer, loss_record};
 pub use resumption::ConnectionContext;
+pub use selected_range::SelectedRange;
 pub use splitter::{Frame, FrameDefect, FrameSplitter};
 
 pub use self::number_order::compare as compare_numbers;

@@ -6,7 +6,7 @@ use tenure_document::flow::spec::{Sink, Spec};
 use tenure_flow_rules::symptom::SymptomKind;
 
 use super::{
-    Decoded, Mark,
+    Decoded, Mark, SelectedRange,
     enclosing::EnclosingValues,
     expansion::Expansion,
     format::{Content, Record},
@@ -44,6 +44,8 @@ pub(super) struct SeenPositions {
     /// The latest position, or an empty position if none has been seen yet. It is only tracked if the codec has a
     /// `where` filter and the positions have no declared order.
     latest: Option<Position>,
+    /// Present while the page of a backfill is decoded.
+    pub(super) range: Option<Box<SelectedRange>>,
 }
 
 /// Classifies the records of one flow.
@@ -114,6 +116,7 @@ impl Records {
             Box::new(SeenPositions {
                 strays: StrayDetector::new(stored.as_ref(), has_sessions, repeats.order.is_some()),
                 latest: (filters && repeats.order.is_none()).then(|| stored.clone().unwrap_or_default()),
+                range: None,
             })
         });
         Records {
@@ -473,9 +476,14 @@ impl Records {
             reading.stop = Some(Stop::TooHeavy);
             return None;
         }
-        let is_kept = is_wanted && !matches!(content, Content::Filtered);
-        let stray =
-            mark.take_if(|mark| self.positions.as_mut().is_some_and(|seen| seen.strays.is_stray(mark, is_kept)));
+        let mut is_kept = is_wanted && !matches!(content, Content::Filtered);
+        let stray = mark.take_if(|mark| match self.positions.as_deref_mut() {
+            Some(SeenPositions { range: Some(range), .. }) => {
+                is_kept &= range.admits(&mark.text);
+                false
+            }
+            seen => seen.is_some_and(|seen| seen.strays.is_stray(mark, is_kept)),
+        });
         if let (Some(opening), Some(mark)) = (&mut self.monitors.opening, &mark) {
             opening.note(mark);
         }

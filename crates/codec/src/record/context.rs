@@ -100,6 +100,9 @@ pub struct RejectedContext {
     /// Whether the record stands for a message without a value.
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) is_tombstone: bool,
+    /// See [`Rejected::is_of_backfill`].
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(crate) is_of_backfill: bool,
     /// Whether the codec was waiting for a header row.
     #[serde(skip_serializing_if = "Not::not")]
     pub(crate) is_in_place_of_header: bool,
@@ -256,6 +259,16 @@ impl Rejected {
     /// Sets the value of [`Rejected::sealed`].
     pub fn set_sealed(&mut self, sealed: String) {
         self.context_mut().sealed = Some(sealed.into());
+    }
+
+    /// True if the record comes from the feed's history, so that a replay needs the codec of the flow's `backfill`.
+    pub fn is_of_backfill(&self) -> bool {
+        self.context.as_ref().is_some_and(|context| context.is_of_backfill)
+    }
+
+    /// Makes [`Rejected::is_of_backfill`] true.
+    pub fn mark_as_backfill(&mut self) {
+        self.context_mut().is_of_backfill = true;
     }
 
     /// Returns the number of identical records that this one stands for.

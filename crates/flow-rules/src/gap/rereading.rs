@@ -16,7 +16,7 @@ use super::{Gap, GapRecords, ResumeEvidence, evidence::distance, reasons};
 const MAX_RUNS: usize = 1_024;
 
 /// Compares two positions of a flow, and returns `None` if they have no order.
-pub type ComparePositions<'o> = &'o dyn Fn(&str, &str) -> Option<Ordering>;
+pub type ComparePositions<'o> = &'o (dyn Fn(&str, &str) -> Option<Ordering> + Sync);
 
 /// The positions that a flow has read since it connected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

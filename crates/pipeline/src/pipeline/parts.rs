@@ -49,7 +49,15 @@ impl Parts {
     /// Prepares the report of a loss that is found now, after the batch `seq`.
     pub(super) fn loss_report(&self, seq: u64) -> LossReport<'_> {
         let Parts { grant, sink, world, gauge, .. } = self;
-        LossReport { grant, seq, at: world.now(), ledger: sink.ledger(), gauge: Some(gauge), archive: None }
+        LossReport {
+            grant,
+            seq,
+            at: world.now(),
+            ledger: sink.ledger(),
+            gauge: Some(gauge),
+            archive: None,
+            preceding: None,
+        }
     }
 
     pub(super) fn check_grant(&self) -> Result<(), Exit> {

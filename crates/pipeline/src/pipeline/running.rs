@@ -105,7 +105,7 @@ impl<R: FeedReader> Pipeline<R> {
         let state = reader.state();
         writer.hurry(state, parts);
         writer.poll_recovery(cx, state, parts);
-        let batch = if let Some(batch) = writer.poll_replay(cx, parts) {
+        let batch = if let Some(batch) = writer.poll_replay(cx, parts).or_else(|| writer.poll_backfill(cx)) {
             batch
         } else if writer.may_write(cx, state, parts) {
             reader.submitting(writer, parts);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_flow_rules::{attempts::NextRequest, supervisor::Exit};
+use tenure_flow_rules::{attempts::NextRequest, grant::ClaimContext, supervisor::Exit};
 
 use super::{
     Parts,
@@ -44,6 +44,10 @@ async fn claim(parts: &Parts) -> Result<Claim, Exit> {
 /// Carries out a requested seek, and returns what the writer must know of the requests.
 async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Requested, Exit> {
     let context = parts.grant.context.take().unwrap_or_default();
+    if parts.spec.backfill.is_some() {
+        let (backfill, found_fence) = (context.backfill.clone(), context.found_fence.clone());
+        parts.grant.context = Some(Arc::new(ClaimContext { backfill, found_fence, ..ClaimContext::default() }));
+    }
     let is_after_seek = context.seek.is_some() && claimed.position.is_none();
     seek::apply(parts, claimed, context.seek.as_deref()).await?;
     if let Some(position) = &claimed.position {

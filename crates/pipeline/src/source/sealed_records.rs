@@ -44,6 +44,14 @@ pub(crate) fn guard(secrets: SourceSecrets, keys: Option<Arc<Keyring>>) -> Rejec
     Arc::new(move |record| hide(record, &secrets, keys.as_deref()))
 }
 
+/// Returns a guard that marks each record as one of a backfill, before `then` seals it.
+pub(crate) fn guard_of_backfill(then: RejectionGuard) -> RejectionGuard {
+    Arc::new(move |record| {
+        record.mark_as_backfill();
+        then(record);
+    })
+}
+
 /// Returns the exact record, and adds its secrets to `secrets`. Returns `None` unless `keys` open its sealed copy.
 pub(crate) fn restore(record: &Rejected, keys: &Keyring, secrets: &mut SourceSecrets) -> Option<Rejected> {
     let copy: SealedCopy = serde_json::from_slice(&keys.open_bytes(record.sealed()?)?).ok()?;

@@ -25,7 +25,15 @@ impl FlowFiles {
         let notice = self.hub.store.error(Code::FileMissing, &file.name, why);
         let (position_before, position_after) = (file.follows.clone(), state.position.clone());
         let (cause, detail, ledger) = (LossCause::MissingFile, notice.detail.clone(), Some(&self.hub.ledger));
-        let report = LossReport { grant, seq: state.seq, at: self.hub.world.now(), ledger, gauge: None, archive: None };
+        let report = LossReport {
+            grant,
+            seq: state.seq,
+            at: self.hub.world.now(),
+            ledger,
+            gauge: None,
+            archive: None,
+            preceding: None,
+        };
         report.send(RecordLoss { cause, count: None, detail, position_before, position_after });
         self.notify(notice);
     }

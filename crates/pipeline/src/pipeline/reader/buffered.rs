@@ -127,7 +127,7 @@ impl UnclaimedReader {
                 feed: self.1,
                 feeding,
                 is_crowded: false,
-                waits_for_replay: false,
+                waits_for_other_write: false,
                 awaits_leftover: true,
                 acknowledges: parts.spec.source.control_messages().acknowledges(),
             },
@@ -144,7 +144,7 @@ pub(in crate::pipeline) struct BufferedReader {
     /// See [`Drain::is_crowded`].
     is_crowded: bool,
     /// Whether a replay's write is recorded in the backlog.
-    waits_for_replay: bool,
+    waits_for_other_write: bool,
     /// Whether the previous holder's backlog may still be expected.
     awaits_leftover: bool,
     /// Whether the source replies to messages once they are stored.
@@ -322,9 +322,9 @@ impl FeedReader for BufferedReader {
     }
 
     fn acknowledge(&mut self, writer: &mut Writer, parts: &Parts) {
-        if self.waits_for_replay != writer.is_writing_replay() {
-            self.waits_for_replay = writer.is_writing_replay();
-            self.feeder.drain.set_other_write(self.waits_for_replay.then(|| parts.world.now()));
+        if self.waits_for_other_write != writer.is_writing_beside_feed() {
+            self.waits_for_other_write = writer.is_writing_beside_feed();
+            self.feeder.drain.set_other_write(self.waits_for_other_write.then(|| parts.world.now()));
         }
         if self.feeding != Feeding::Abandoned {
             self.feeder.release(writer, parts);

@@ -10,10 +10,7 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use tenure_codec::{
-    decoder::{Frame, FrameDefect, FrameSplitter},
-    record::Position,
-};
+use tenure_codec::{decoder::FrameSplitter, record::Position};
 use tenure_document::{
     flow::{Reason, Spec},
     moment::Moment,
@@ -22,7 +19,7 @@ use tenure_flow_rules::{attempts::Attempts, vitals::quiet_reconnect};
 
 use crate::{
     entries::FeedEntry,
-    source::{Chunk, End, Ending, Opener, Source, SourceSecrets},
+    source::{Ending, Opener, Source, SourceSecrets},
     world::World,
 };
 
@@ -194,36 +191,5 @@ impl Connection {
             }
             *timer = None;
         }
-    }
-}
-
-/// Passes the entries that a chunk completes to `take`.
-pub(super) fn split(
-    splitter: &mut FrameSplitter,
-    Chunk { mut bytes, end }: Chunk<'_>,
-    mut take: impl FnMut(FeedEntry<'_>),
-) {
-    let defective = |defect| Some(splitter.defective(bytes.into(), defect));
-    let single = match end {
-        End::Position => return take(FeedEntry::Position(bytes)),
-        End::PollStart => return take(FeedEntry::PollStart(bytes)),
-        End::Oversized(length) => defective(FrameDefect::Oversized(length)),
-        End::Undecodable(error) => defective(FrameDefect::Undecodable(error.to_string().into())),
-        End::Record => splitter.message(bytes),
-        End::Open | End::Closed | End::Broken => None,
-    };
-    let mut take = |frame: Frame<'_>| take(FeedEntry::Frame(frame));
-    if let Some(frame) = single {
-        return take(frame);
-    }
-    splitter.look_ahead(bytes);
-    while let Some(frame) = splitter.next(&mut bytes) {
-        take(frame);
-    }
-    match end {
-        End::Open | End::Oversized(_) | End::Undecodable(_) | End::Position | End::PollStart => (),
-        End::Broken => splitter.cut_off().into_iter().for_each(take),
-        End::Record => splitter.end_message(take),
-        End::Closed => splitter.close(take),
     }
 }

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use tenure_codec::decoder::{Decoded, FrameSplitter};
 use tenure_document::flow::{guarantees::sends_position, spec::Sink};
 
-use super::{connection::split, journal::Journal};
+use super::journal::Journal;
 use crate::{
-    entries::{EntryQueue, FeedEntry},
+    entries::{EntryQueue, FeedEntry, split},
     pipeline::{Parts, writer::Writer},
     source::{Chunk, End, MessageContent, SourceMessage},
 };

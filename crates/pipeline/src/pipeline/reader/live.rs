@@ -29,14 +29,14 @@ use tracing::info;
 pub use self::continuity::WarmUp;
 use self::replies::ReplyMarks;
 use super::{
-    connection::{Connection, Step, Turn, split},
+    connection::{Connection, Step, Turn},
     destination::Destination,
     events::{EventSender, EventTracker},
     headers::HeaderMarker,
 };
 use crate::{
     backlog::{Appender, Appending, HeldBacklog},
-    entries::FeedEntry,
+    entries::{FeedEntry, split},
     pipeline::{Parts, writer::Writer},
     source::{Chunk, Ending, Opener, Source, SourceReport, SourceSecrets},
     world::World,

@@ -278,7 +278,13 @@ impl Writer {
         self.end_recovery(parts);
         self.intake.follows_break = true;
         let age = age(arrived, parts);
-        let lose = |cause, count| parts.loss_report(self.seq).send(RecordLoss::new(cause, Some(count)).aged(age));
+        let preceding = self.record_before_event(arrived, parts);
+        let lose = |cause, count| {
+            let report = LossReport { preceding: preceding.clone(), ..parts.loss_report(self.seq) };
+            report.send(RecordLoss::new(cause, Some(count)).aged(age));
+        };
+        // A late backlog loses nothing, and its records do not precede those that follow.
+        let preceding = preceding.clone().filter(|_| !matches!(event, BacklogEvent::StoredLate));
         let gap = match event {
             BacklogEvent::Dropped(count) => return lose(LossCause::BacklogFull, count),
             BacklogEvent::Damaged(count) => return lose(LossCause::SpoolDamaged, count),
@@ -286,7 +292,10 @@ impl Writer {
             BacklogEvent::StoredLate => InstantGap::stored_late(age),
         };
         if let Some(ledger) = parts.sink.ledger() {
-            ledger.record(&parts.grant, GapEvent::Instant { seq: self.seq, at: parts.world.now(), gap });
+            ledger.record(
+                &parts.grant,
+                GapEvent::Instant { seq: self.seq, at: parts.world.now(), gap }.preceded_by(preceding),
+            );
         }
     }
 
@@ -388,7 +397,7 @@ impl Writer {
 }
 
 /// Returns the time since `arrived`, which is in microseconds since 1970.
-fn age(arrived: i64, parts: &Parts) -> Duration {
+pub(super) fn age(arrived: i64, parts: &Parts) -> Duration {
     Duration::from_micros(parts.world.unix_micros().saturating_sub(arrived).max(0) as u64)
 }
 

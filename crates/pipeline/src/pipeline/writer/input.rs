@@ -139,6 +139,7 @@ impl Writer {
     /// Accounts for entries that come straight from the source. `queued_bytes` of further ones wait in the reader.
     pub(in crate::pipeline) fn note_direct(&mut self, decoded: Decoded, queued_bytes: usize, parts: &Parts) {
         self.intake.set_queued_bytes(queued_bytes);
+        self.backfill.iter_mut().for_each(|link| link.note_decoded(parts.world.unix_micros(), parts.world.now()));
         self.count(decoded, parts);
     }
 
@@ -152,6 +153,9 @@ impl Writer {
     /// their repeated and filtered records, because it may pass them on again.
     pub(in crate::pipeline) fn note_waited(&mut self, decoded: Decoded, arrived: i64, parts: &Parts) {
         self.intake.observe(decoded, parts);
+        if let Some(link) = self.backfill.as_mut().filter(|_| decoded.records() > 0) {
+            link.note_decoded(arrived, parts.world.now());
+        }
         // A pause between decoded records is not a silence of the feed if the records have been waiting.
         let has_waited = || parts.world.unix_micros().abs_diff(arrived) > DELAY_THRESHOLD.as_micros() as u64;
         self.intake.activity.silence.take_if(|_| has_waited());

@@ -2,6 +2,7 @@
 //!
 //! Batches are written one at a time, and the next one grows meanwhile. A write that fails ends the writer.
 
+mod backfill;
 mod ending;
 mod files;
 mod gaps;
@@ -37,10 +38,13 @@ use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
 use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay, skips::SkipTimer};
 use super::{Parts, memory::FirstWindow, parts::CompactSpan};
-use crate::sink::{
-    BatchAdvice, Claimed, Written,
-    commits::{FlowCommits, RunningCommits},
-    driver::lease_unconfirmed,
+use crate::{
+    backfill::BackfillLink,
+    sink::{
+        BatchAdvice, Claimed, Written,
+        commits::{FlowCommits, RunningCommits},
+        driver::lease_unconfirmed,
+    },
 };
 
 /// How long a flow keeps its smaller batches after an HTTP receiver has failed one. If the receiver limits the size of
@@ -116,6 +120,8 @@ pub(super) struct Writer {
     recovery: Option<Box<Recovery>>,
     /// The replay of rejected records that a user has requested, until it has finished.
     replay: Option<Box<RejectedReplay>>,
+    /// Present if the flow has `backfill`.
+    backfill: Option<Box<BackfillLink>>,
     skip_timer: Option<Box<SkipTimer>>,
 }
 
@@ -162,6 +168,7 @@ impl Writer {
             start_position: started.position.map(Box::new),
             recovery: None,
             replay: None,
+            backfill: None,
             skip_timer: None,
         }
     }
@@ -169,6 +176,7 @@ impl Writer {
     pub(super) fn carry_out(&mut self, requested: Requested, parts: &Parts) {
         self.intake.is_after_seek = requested.is_after_seek;
         self.start_replay(requested.replay, parts);
+        self.start_backfill(parts);
     }
 
     /// Returns the position that the sink has.
@@ -246,6 +254,7 @@ impl Writer {
             listener.batch(&batch, &parts.spec, self.intake.viewer_redactor().as_ref());
         }
         (batch.tag, batch.is_during_replay) = (self.tag_for(&batch), self.replay.is_some());
+        self.backfill.iter_mut().filter(|_| !batch.is_beside_feed()).for_each(|link| link.note_submitted());
         let position = batch.position.clone();
         self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &mut batch, self.since));
         let result = match before {
@@ -268,11 +277,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the tag of the next batch. Replayed records and a late backlog do not change the flow's last record.
+    /// Returns the tag of the next batch. Replayed records, pages and a late backlog do not change the flow's last record.
     fn tag_for(&mut self, batch: &Batch) -> PositionTag {
         let decoder = &self.intake.decoder;
         let stored = self.stored.position.as_ref();
-        if batch.replayed.is_empty() && (batch.position.is_some() || decoder.highest_position() == stored) {
+        if !batch.is_beside_feed() && (batch.position.is_some() || decoder.highest_position() == stored) {
             self.last_record = decoder.last_record();
         }
         let position = batch.position.as_ref().or(stored);
@@ -300,7 +309,8 @@ impl Writer {
             Written::Committed { rows, rejected } => {
                 self.seq += 1;
                 self.commits.iter().for_each(|commits| commits.confirm(self.seq, rows + rejected));
-                let replayed = self.replay_committed(parts);
+                let page = self.backfill.as_mut().and_then(|link| link.committed(self.seq));
+                let replayed = page.or_else(|| self.replay_committed(parts));
                 let is_of_feed = replayed.is_none();
                 let skipped = skipped_rows(replayed.unwrap_or(self.intake.sent.records()), rows + rejected, parts);
                 self.stored.rows = self.stored.rows.saturating_add(rows.try_into().unwrap_or(u32::MAX));
@@ -382,6 +392,7 @@ impl Writer {
         }
         self.intake.committed(now, took, parts.sink.pacing().time_for_rows(took));
         if has_progressed {
+            self.backfill.iter_mut().for_each(|link| link.note_stored(self.stored.position.as_ref(), now));
             self.note_progress(now, reader, parts);
         }
         if let Some(position) = before {

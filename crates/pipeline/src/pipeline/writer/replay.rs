@@ -40,6 +40,8 @@ const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(in crate::pipeline) struct RejectedReplay {
     archive: Arc<dyn Archive>,
     replayer: Replayer,
+    /// Whether `replayer` is for the records of a backfill.
+    is_of_backfill: bool,
     /// Records that were rejected under a higher token are not replayed.
     through: Token,
     step: ReplayStep,
@@ -74,14 +76,29 @@ impl RejectedReplay {
             return None;
         };
         let (step, replayer) = (read(&*archive, parts), Replayer::new(&parts.spec));
-        Some(Box::new(RejectedReplay { archive, replayer, through, step, has_committed: false, alone_since: None }))
+        Some(Box::new(RejectedReplay {
+            archive,
+            replayer,
+            is_of_backfill: false,
+            through,
+            step,
+            has_committed: false,
+            alone_since: None,
+        }))
     }
 
     fn decode(&mut self, Page { records, secrets }: Page, parts: &Parts) -> Option<ReplayStep> {
         let (mut batch, mut replayed, mut filtered) = (Batch::default(), Vec::new(), 0);
         let mut remainder = None;
+        // All records of a batch have the same origin, because the table's rejections are marked by batch.
+        let is_of_backfill =
+            records.iter().find(|it| it.0.token <= self.through).is_some_and(|it| it.1.is_of_backfill());
+        if std::mem::replace(&mut self.is_of_backfill, is_of_backfill) != is_of_backfill {
+            let history = parts.spec.history_format().filter(|_| is_of_backfill);
+            self.replayer = Replayer::new(history.as_ref().unwrap_or(&parts.spec));
+        }
         for (StoredRejected { id, mut record, at, token }, exact) in records {
-            if token > self.through || is_full(&batch) {
+            if token > self.through || is_full(&batch) || exact.is_of_backfill() != is_of_backfill {
                 continue;
             }
             self.replayer.set_rejection_time(at.saturating_mul(1_000));
@@ -95,8 +112,9 @@ impl RejectedReplay {
                 remainder = Some(record);
             }
         }
-        if secrets.values().next().is_some() {
+        if is_of_backfill || secrets.values().next().is_some() {
             let guard = sealed_records::guard(secrets, parts.record_keys());
+            let guard = if is_of_backfill { sealed_records::guard_of_backfill(guard) } else { guard };
             batch.rejected.iter_mut().filter(|record| record.sealed().is_none()).for_each(|record| guard(record));
             batch.rows.guard_rejections(guard);
         }
@@ -124,6 +142,10 @@ impl RejectedReplay {
     }
 }
 
+fn is_unconverted(record: &Rejected) -> bool {
+    record.awaits_conversion() && !record.is_of_backfill()
+}
+
 fn is_full(batch: &Batch) -> bool {
     batch.rows.len() >= REPLAY_BATCH_RECORDS || batch.rows.weight() >= MAX_REJECTED_READ_BYTES
 }
@@ -144,14 +166,14 @@ fn read(archive: &dyn Archive, parts: &Parts) -> ReplayStep {
             (stored, exact)
         };
         let mut records = Vec::from_iter(stored.into_iter().map(with_exact));
-        let messages = records.iter().filter(|(_, it)| it.awaits_conversion()).map(|(_, it)| it.raw.clone());
+        let messages = records.iter().filter(|(_, it)| is_unconverted(it)).map(|(_, it)| it.raw.clone());
         let binary = Vec::from_iter(messages.chain(records.iter().filter_map(|(_, it)| it.key_to_decode(&spec.sink))));
         if !binary.is_empty()
             && let Some(converter) = opener.converter(&spec, binary).await?
         {
             for (_, record) in &mut records {
                 record.decode_key_with(&*converter, &spec.sink);
-                if record.awaits_conversion() {
+                if is_unconverted(record) {
                     record.convert_with(&*converter);
                 }
             }
@@ -209,7 +231,7 @@ impl Writer {
     }
 
     /// True if the write in flight is a batch of the replay.
-    pub(in crate::pipeline) fn is_writing_replay(&self) -> bool {
+    pub(super) fn is_writing_replay(&self) -> bool {
         self.replay.as_ref().is_some_and(|replay| matches!(replay.step, ReplayStep::Writing { .. }))
     }
 

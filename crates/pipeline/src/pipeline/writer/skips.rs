@@ -51,6 +51,11 @@ impl Writer {
         parts.gauge.set_findings(self.intake.decoder.findings());
         let loss = skipped.loss(parts.spec.codec.position().is_some_and(|position| position.session().is_some()));
         // A row with a later time would hide a silence that began with the latest record.
-        LossReport { at: self.last_record(), ..parts.loss_report(self.seq) }.send(loss);
+        LossReport {
+            at: self.last_record(),
+            preceding: self.record_before_skips(parts),
+            ..parts.loss_report(self.seq)
+        }
+        .send(loss);
     }
 }

@@ -46,7 +46,7 @@ struct Submitted {
     /// The batch, or only its position if there was no room for it.
     copy: Batch,
     is_complete: bool,
-    /// Whether the batch replays rejected records. If it is lost, they are still rejected, so nothing is missing.
+    /// See [`Batch::is_beside_feed`]. If such a batch is lost, its records are still rejected, or are fetched again.
     is_replay: bool,
 }
 
@@ -84,7 +84,7 @@ impl CommitLog {
         if seq != self.seq + 1 {
             self.restart_at(seq - 1);
         }
-        let (is_replay, fits) = (!batch.replayed.is_empty(), batch.weight() <= room);
+        let (is_replay, fits) = (batch.is_beside_feed(), batch.weight() <= room);
         let copy = if fits && !is_replay {
             batch.rows.share();
             Batch { may_wait: false, tap: Default::default(), ..batch.clone() }

@@ -26,7 +26,7 @@ use tenure_flow_rules::{
     gap::{self, FenceBefore, Gap, GapEvent, GapKind, Interruption, SinkClock, SinkTime, reasons},
     grant::Grant,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tracing::{info, warn};
 
 use super::{FlowSink, archive::Archive, commits::FlowCommits};
@@ -87,6 +87,8 @@ struct LedgerState {
     queue: Mutex<EventQueue>,
     /// See [`Ledger::track`].
     commits: Mutex<HashMap<FlowId, Weak<FlowCommits>>>,
+    /// See [`Ledger::watch`].
+    watchers: Mutex<HashMap<FlowId, Weak<Notify>>>,
     /// See [`Ledger::note_created`].
     created: Mutex<BTreeMap<Box<str>, Moment>>,
     /// Whether `queue.unavailable` is set. Status reports read this for every flow, instead of taking the lock.
@@ -141,8 +143,8 @@ enum LedgerJob {
 impl Ledger {
     /// Creates the ledger. A background task runs only while there are events to write.
     pub fn new(table: Box<dyn GapTable>, world: Arc<dyn World>) -> Ledger {
-        let (queue, commits, created, is_unavailable) = Default::default();
-        Ledger(Arc::new(LedgerState { table, world, queue, commits, created, is_unavailable }))
+        let (queue, commits, watchers, created, is_unavailable) = Default::default();
+        Ledger(Arc::new(LedgerState { table, world, queue, commits, watchers, created, is_unavailable }))
     }
 
     /// Compares the flow's next claim with `commits`, and notes the flow's gaps there.
@@ -152,6 +154,15 @@ impl Ledger {
             all.retain(|_, other| other.strong_count() > 0);
         }
         all.insert(flow.clone(), Arc::downgrade(commits));
+    }
+
+    /// Notifies `changes` of each event of the flow, other than the progress of a backfill.
+    pub(crate) fn watch(&self, flow: &FlowId, changes: &Arc<Notify>) {
+        let mut all = self.0.watchers.lock();
+        if all.len() == all.capacity() {
+            all.retain(|_, other| other.strong_count() > 0);
+        }
+        all.insert(flow.clone(), Arc::downgrade(changes));
     }
 
     fn commits(&self, flow: &FlowId) -> Option<Arc<FlowCommits>> {
@@ -302,6 +313,9 @@ impl Ledger {
             unwritten.archive = archive.or(unwritten.archive.take());
             unwritten.events += 1;
             unwritten.losses += usize::from(event.reports_loss());
+            if !matches!(event, GapEvent::Backfilled { .. }) {
+                self.0.watchers.lock().get(&flow).and_then(Weak::upgrade).inspect(|changes| changes.notify_one());
+            }
         }
         queue.jobs.push_back((flow, job));
         if !std::mem::replace(&mut queue.is_draining, true) {

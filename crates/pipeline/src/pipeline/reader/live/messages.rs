@@ -7,11 +7,8 @@ use tenure_document::flow::Reason;
 use super::LiveReader;
 use crate::{
     backlog::{Appending, BLOCK_BYTES},
-    entries::{BrokerEntry, FeedEntry, StoredMetadata},
-    pipeline::reader::{
-        connection::{Connection, split},
-        messages::MAX_MESSAGES_PER_STEP,
-    },
+    entries::{BrokerEntry, FeedEntry, StoredMetadata, split},
+    pipeline::reader::{connection::Connection, messages::MAX_MESSAGES_PER_STEP},
     source::{Chunk, End, MessageContent},
 };
 
