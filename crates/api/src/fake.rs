@@ -163,7 +163,10 @@ impl FakeBackend {
             FlowChange::Suspend { .. } => flow.desired = Desired::Suspended,
             FlowChange::Resume => flow.desired = Desired::Run,
             FlowChange::Terminate { .. } | FlowChange::Forget { .. } => flow.desired = Desired::Terminated,
-            FlowChange::Restart { .. } | FlowChange::Seek { .. } | FlowChange::Replay { .. } => flow.restarts += 1,
+            FlowChange::Restart { .. }
+            | FlowChange::Seek { .. }
+            | FlowChange::Replay { .. }
+            | FlowChange::Backfill(_) => flow.restarts += 1,
             FlowChange::Acknowledge { .. } => (),
             FlowChange::Move { to } => flow.requested_node = Some(to.clone()),
         }

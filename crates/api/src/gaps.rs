@@ -238,7 +238,7 @@ fn no_database(document: &Document, id: &str) -> String {
 }
 
 impl App {
-    fn unix_ms(&self) -> SinkTime {
+    pub(crate) fn unix_ms(&self) -> SinkTime {
         let now = self.backend.now();
         Calendar::new(now).unix_ms(now) as SinkTime
     }

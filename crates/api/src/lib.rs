@@ -7,6 +7,7 @@ mod app;
 mod archive_relay;
 pub mod archives;
 mod bulk;
+mod backfill;
 mod caller;
 mod catalogs;
 mod cluster;

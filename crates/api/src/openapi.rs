@@ -117,6 +117,7 @@ pub(crate) fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(rejected::list))
         .routes(routes!(rejected_flows::list))
         .routes(routes!(rejected::progress, rejected::replay))
+        .routes(routes!(crate::backfill::backfill))
         .routes(routes!(seek::seek))
         .routes(routes!(holds::list, holds::place, holds::release))
         .routes(routes!(catalogs::list))

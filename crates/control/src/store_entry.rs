@@ -27,6 +27,7 @@ use tenure_document::{
     sharing::Shared,
     token::Token,
 };
+use tenure_flow_rules::gap::BackfillRequest;
 use tenure_flow_rules::{
     gap::{AcknowledgedLoss, LeftBacklog, SinkTime},
     last_commit::LastCommit,
@@ -64,6 +65,10 @@ pub struct Flow {
     /// lower one, and then clears the field. A record that is rejected again gets a higher token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<Box<Token>>,
+    /// The latest range of `flow backfill`. The holder keeps its progress in the gap ledger, and cancels it if this
+    /// field changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backfill: Option<Box<BackfillRequest>>,
     /// The tables that the flow has left, and the request of `apply --keep-positions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scopes: Option<Box<ScopeHistory>>,
@@ -449,6 +454,7 @@ impl Flow {
             restarts: 0,
             seek: None,
             replay: None,
+            backfill: None,
             scopes: None,
             requested_node: None,
             forget: false,
@@ -579,6 +585,11 @@ impl Flow {
         }
         let has_changed = (&seek, &replay, &scopes) != (&self.seek, &self.replay, &self.scopes);
         (has_changed && self.desired == Desired::Run).then(|| Flow { seek, replay, scopes, ..self.clone() })
+    }
+
+    /// True if the flow has a request for a backfill that the record `earlier` does not have.
+    pub fn has_backfill_since(&self, earlier: &Flow) -> bool {
+        self.backfill.is_some() && self.backfill != earlier.backfill
     }
 
     /// Returns the amount of a node's capacity that the flow uses. It is at least 1, whatever the document says.

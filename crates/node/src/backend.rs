@@ -42,12 +42,13 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::gap::AcknowledgedLoss;
+use tenure_flow_rules::gap::BackfillRequest;
 use tenure_flow_rules::scope::PositionChange;
 
 use self::{backup::BackupBackend, labels::LabelSelector};
 pub use self::{
     condition::{IfMatch, Tags},
-    position::{check_replay, check_seek, position_change},
+    position::{backfill_request, check_replay, check_seek, position_change},
     prune::{KeptFlowView, PruneView},
     rollback::rollback_target,
 };
@@ -356,7 +357,7 @@ pub enum FlowChange {
         force: bool,
     },
     /// Restart the flow, which increments the attempt number in its fencing token. Fails unless the desired state is
-    /// running. Cancels a replay that has not finished.
+    /// running. Cancels a replay or a requested backfill that has not finished.
     Restart {
         /// Discard the position, so that the feed is read from its start.
         from_start: bool,
@@ -371,6 +372,8 @@ pub enum FlowChange {
         /// The fencing token of the newest record to replay.
         through: Token,
     },
+    /// Restart the flow's writer, and fill a range from the feed's history. Fails unless the desired state is running.
+    Backfill(BackfillRequest),
     /// End the warning about the flow's losses so far. Fails unless the desired state is running.
     Acknowledge {
         /// The losses.
@@ -389,7 +392,7 @@ pub enum FlowChange {
 }
 
 impl FlowChange {
-    /// Returns the entry for the flow's history. A move and an acknowledgement are kept elsewhere, and a removal
+    /// Returns the entry for the flow's history. A move, a backfill and an acknowledgement are kept elsewhere, and a removal
     /// deletes the history.
     pub fn action(&self) -> Option<FlowAction> {
         match self {
@@ -400,7 +403,10 @@ impl FlowChange {
             FlowChange::Restart { from_start: true } => Some(FlowAction::RestartFromStart),
             FlowChange::Seek { position } => Some(FlowAction::seek(position)),
             FlowChange::Replay { .. } => Some(FlowAction::Replay),
-            FlowChange::Acknowledge { .. } | FlowChange::Move { .. } | FlowChange::Forget { .. } => None,
+            FlowChange::Backfill(_)
+            | FlowChange::Acknowledge { .. }
+            | FlowChange::Move { .. }
+            | FlowChange::Forget { .. } => None,
         }
     }
 }

@@ -255,6 +255,7 @@ impl Event {
             (Some(b), Some(a)) if b.desired != a.desired => {
                 ("flow.desired", format!("desired state set to {}", desired_name(a)))
             }
+            (Some(b), Some(a)) if a.has_backfill_since(b) => ("flow.restarted", "backfill requested".to_owned()),
             (Some(b), Some(a)) if b.restarts != a.restarts => match a.actions().last().map(|last| &last.action) {
                 Some(action @ (FlowAction::Seek(_) | FlowAction::Replay)) if a.actions != b.actions => {
                     ("flow.restarted", format!("{action} requested"))

@@ -150,6 +150,7 @@ async fn a_read_only_token_cannot_read_rejected_records_or_modify_a_flow() {
         (Method::GET, "/v1/flows/f/rejected?limit=1", 403, 404),
         (Method::HEAD, "/v1/flows/f/rejected", 403, 404),
         (Method::POST, "/v1/flows/f/replay", 403, 404),
+        (Method::POST, "/v1/flows/f/backfill", 403, 404),
         (Method::POST, "/v1/flows/f/seek", 403, 422),
         (Method::POST, "/internal/archives/rejected", 403, 422),
         (Method::POST, "/internal/archives/gaps", 403, 422),

@@ -10,13 +10,14 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::gap::{
-    Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons, without_recounts,
+    BackfillProgress, Gap, GapKey, GapKind, GapRecords, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons,
+    without_recounts,
 };
 use tenure_node::{read_model::ObservedFlow, status::MAX_REPORT_AGE};
 
 use crate::{
     archives::timestamp,
-    views::{FlowAvailabilityView, GapView, GapsView},
+    views::{BackfillView, FlowAvailabilityView, GapView, GapsView},
 };
 
 /// The explanation for a flow that has no row in a readable ledger.
@@ -201,6 +202,22 @@ fn gap_view(gap: &Gap, end: Option<SinkTime>, now: SinkTime) -> GapView {
         position_after: gap.position_after.clone(),
         records: gap.records.map(|records| records.as_str().to_owned()),
         missing: gap.missing,
+        backfill: gap.backfill.as_deref().map(backfill_view),
+    }
+}
+
+fn backfill_view(progress: &BackfillProgress) -> BackfillView {
+    let shown =
+        |point: &String| point.parse().ok().filter(|_| progress.is_timed).map_or_else(|| point.clone(), timestamp);
+    BackfillView {
+        from: shown(&progress.from),
+        to: shown(&progress.to),
+        reached: progress.reached.as_ref().map(shown),
+        percent: progress.percent(),
+        records: progress.records,
+        is_finished: progress.is_finished,
+        shortfall: progress.shortfall.map(|why| why.description().to_owned()),
+        request: progress.request,
     }
 }
 
@@ -222,6 +239,7 @@ fn title(code: &str) -> &str {
         reasons::BACKLOG_DISCARDED => "Backlog was discarded",
         reasons::SPOOL_DAMAGED => "Spool was damaged",
         reasons::REJECTED_DELETED => "Rejected records were deleted",
+        reasons::BACKFILL_REQUESTED => "Backfill was requested",
         reasons::STORED_LATE => "Earlier records were stored late",
         _ if code == Cause::New.as_str() => "Flow was created again",
         _ => reason::all().find(|it| it.code == code).map_or(code, |it| it.title),

@@ -73,12 +73,45 @@ pub struct GapView {
     pub position_before: Option<String>,
     /// The position of the first new record after the gap.
     pub position_after: Option<String>,
-    /// What happened to the records of the gap: `replayed`, `missing`, `unknown` or `delayed`. Null if another gap
-    /// follows before any record is stored, and has the verdict for both. An ongoing gap has `delayed` while a backlog
+    /// What happened to the records of the gap: `replayed`, `missing`, `unknown`, `delayed` or `backfilled`.
+    /// Null if another gap follows before any record is stored, and has the verdict for both. An ongoing gap has `delayed` while a backlog
     /// keeps its records, and else null.
     pub records: Option<String>,
     /// The number of missing records, if `records` is `missing`.
     pub missing: Option<u64>,
+    /// The progress of the gap's backfill, once it has begun.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backfill: Option<BackfillView>,
+}
+
+/// How far a range has been filled from the feed's history.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct BackfillView {
+    /// The lower end of the range: a position, or a time in RFC 3339.
+    pub from: String,
+    /// The upper end of the range.
+    pub to: String,
+    /// The furthest record so far. Null before the first page.
+    pub reached: Option<String>,
+    /// How much of the range is done, from 0 to 100. Null if the positions are not integers.
+    pub percent: Option<u8>,
+    /// The number of records that the history had in the range, including those that were already stored.
+    pub records: u64,
+    /// Whether the history will not be asked again.
+    pub is_finished: bool,
+    /// Why the range is not complete, and what to do. Null if nothing is known to be wrong.
+    pub shortfall: Option<String>,
+    /// Identifies the request, if a user has chosen the range.
+    pub request: Option<i64>,
+}
+
+/// An accepted request for a backfill.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct BackfillRequestView {
+    /// The flow's ID.
+    pub flow: String,
+    /// The value of `backfill.request` in the gap that shows the progress.
+    pub request: i64,
 }
 
 /// The availability of a set of flows in a period of time.

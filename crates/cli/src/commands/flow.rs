@@ -1,5 +1,6 @@
 //! `tenure flow`: lists, inspects and controls flows.
 
+mod backfill;
 mod continuity;
 mod control;
 mod history;
@@ -47,6 +48,7 @@ Examples:
   tenure flow rejected acme.trades                 list the newest rejected records and their errors
   tenure flow rejected acme.trades --replay        store the rejected records, after fixing their cause
   tenure flow seek acme.trades 100                 read the feed again from position 100
+  tenure flow backfill btc --from 1 --to 900       fetch these positions from the feed's history
   tenure flow acknowledge acme.trades              accept the missing records, and end their warning
   tenure flow suspend acme.trades acme.quotes      suspend two flows and wait until they stop writing
   tenure flow suspend -l customer=acme --dry-run   preview suspending all flows of one customer
@@ -98,6 +100,11 @@ pub(super) enum Flow {
     /// No rows are deleted, so a rewind can store records twice. A suspended flow starts from the new position when it
     /// is resumed. On a terminal, the command asks for confirmation.
     Seek(seek::Seek),
+    /// Fill a range from the feed's history, which the flow's `backfill` names.
+    ///
+    /// The range may precede the flow's first start. The flow keeps reading its feed, and continues the backfill if the
+    /// command is interrupted. The exit code is 1 if the history does not cover the range.
+    Backfill(backfill::Backfill),
     /// Accept the records that flows have lost so far, which ends the warning `records_missing`.
     ///
     /// `tenure flow history` still shows the records as missing, and a later loss raises the warning again.
@@ -123,7 +130,7 @@ pub(super) enum Flow {
         #[command(flatten)]
         note: Note,
     },
-    /// Restart flows on the same node. This cancels a replay of rejected records.
+    /// Restart flows on the same node. This cancels a replay of rejected records, and a requested backfill.
     Restart {
         #[command(flatten)]
         selection: Selection,
@@ -201,6 +208,7 @@ impl Flow {
             Flow::History(history) => history.run(client).await,
             Flow::Rejected(rejected) => rejected.run(client).await,
             Flow::Seek(seek) => seek.run(client).await,
+            Flow::Backfill(backfill) => backfill.run(client).await,
             Flow::Acknowledge(selection) => selection.run(client, Action::Acknowledge).await,
             Flow::Why { id } => why(client, id).await,
             Flow::Suspend { selection, force, hold } => {

@@ -177,6 +177,9 @@ fn requested(now: Moment, ran: &InboxOrder, wanted: Option<&InboxOrder>) -> Inte
         Phase::Leaving { why, .. } => moving(now, why),
         _ if old.origin != new.origin => planned(reasons::SEEK, "a user changed the flow's position"),
         _ if old.document != new.document => planned(reasons::UPDATED, "the flow's document was changed"),
+        _ if new.has_backfill_since(old) => {
+            planned(reasons::RESTARTED, "the flow's writer was restarted for a backfill")
+        }
         _ if old.restarts != new.restarts && new.replay.is_some() => {
             planned(reasons::RESTARTED, "the flow was restarted to replay its rejected records")
         }

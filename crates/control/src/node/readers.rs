@@ -13,8 +13,8 @@ use crate::{session::Standing, store_entry::InboxOrder};
 /// True if a reader that follows the order `reader` cannot carry out `order`.
 pub(super) fn needs_new_reader(reader: &InboxOrder, order: &InboxOrder) -> bool {
     let (old, new) = (&reader.flow, &order.flow);
-    // A replay of rejected records needs only a new writer.
-    let is_restarted = old.restarts != new.restarts && new.replay.is_none();
+    // A replay of rejected records and a backfill need only a new writer.
+    let is_restarted = old.restarts != new.restarts && new.replay.is_none() && !new.has_backfill_since(old);
     is_restarted || old.origin != new.origin || !keeps_connection(&old.document, &new.document)
 }
 

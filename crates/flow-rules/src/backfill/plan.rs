@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use tenure_document::{flow::spec::BackfillSettings, moment::Rng, token::Token};
+use tenure_document::{
+    flow::spec::{BackfillDirection, BackfillSettings},
+    moment::Rng,
+    token::Token,
+};
 
 use super::HistoryScale;
 use crate::gap::{
@@ -86,7 +90,8 @@ fn is_consecutive(scale: HistoryScale<'_>) -> bool {
 
 fn blank(settings: &BackfillSettings) -> BackfillProgress {
     let hash = Rng::from_seed(1).fork(&serde_json::json!(settings).to_string()).next_u64() as u32;
-    BackfillProgress { is_timed: settings.is_timed(), settings: hash, ..BackfillProgress::default() }
+    let is_backward = settings.direction == BackfillDirection::Backward;
+    BackfillProgress { is_timed: settings.is_timed(), is_backward, settings: hash, ..BackfillProgress::default() }
 }
 
 impl BackfillTask {

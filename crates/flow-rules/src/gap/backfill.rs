@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 use tenure_document::{moment::Rng, token::Token};
 
-use super::{Gap, GapRecords, SinkTime};
+use super::{Gap, GapRecords, SinkTime, evidence::distance};
 
 /// Precedes the progress in the column `detail`. A column of its own could not be added by every sink's role.
 const STORED_PREFIX: &str = "backfill=";
@@ -34,6 +34,8 @@ pub struct BackfillProgress {
     pub to: String,
     /// Whether the ends are milliseconds since 1970, rather than positions.
     pub is_timed: bool,
+    /// Whether the pages go from the upper end to the lower one.
+    pub is_backward: bool,
     /// The furthest record of the pages so far.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reached: Option<String>,
@@ -116,6 +118,13 @@ impl BackfillProgress {
     /// True if every record of the range is proven to be stored.
     pub fn is_complete(&self) -> bool {
         self.is_finished && self.shortfall.is_none()
+    }
+
+    /// Returns how much of the range is done, if its ends are integers.
+    pub fn percent(&self) -> Option<u8> {
+        let (start, end) = if self.is_backward { (&self.to, &self.from) } else { (&self.from, &self.to) };
+        let (done, all) = (distance(start, self.reached.as_ref().unwrap_or(start))?, distance(start, end)?);
+        Some(if self.is_complete() { 100 } else { done.saturating_mul(100).checked_div(all)?.clamp(0, 99) as u8 })
     }
 }
 

@@ -1,13 +1,17 @@
-//! Checks whether a flow can seek to another position, keep its position, or replay its rejected records.
+//! Checks whether a flow can seek to another position, keep its position, replay its rejected records,
+//! or fill a range from its history.
 
 use serde_json::Value;
-use tenure_codec::decoder::MAX_POSITION_BYTES;
+use tenure_codec::decoder::{MAX_POSITION_BYTES, compare_positions, time_of};
 use tenure_control::store_entry::{Desired, Flow};
 use tenure_document::{
     flow::{Document, broker_position::MAX_BROKER_POSITION_BYTES, spec::Sink},
     text::is_unprintable,
 };
-use tenure_flow_rules::scope::{PositionChange, PositionEffect};
+use tenure_flow_rules::{
+    gap::{BackfillRequest, SinkTime},
+    scope::{PositionChange, PositionEffect},
+};
 
 use super::BackendError;
 
@@ -57,6 +61,48 @@ pub fn position_change(flow: &Flow, document: &Document, keep: bool) -> Result<O
         )));
     }
     Ok(Some(change))
+}
+
+/// Reads the range that a user wants filled, at the time `now`.
+///
+/// # Errors
+/// Fails if the flow has no `backfill`, or if the ends are not two ascending positions or times, as its `by` requires.
+pub fn backfill_request(
+    document: &Document,
+    [from, to]: [&str; 2],
+    now: SinkTime,
+) -> Result<BackfillRequest, BackendError> {
+    let Some(settings) = &document.backfill else {
+        let id = &document.id;
+        return Err(BackendError::WrongState(format!("{id} has no history to read; add `backfill` to its document")));
+    };
+    let point = |name: &str, text: &str| {
+        let expected = match settings.is_timed() {
+            true => match if text == "now" { Some(now) } else { time_of(text) } {
+                Some(time @ 0..) if time <= now => return Ok(time.to_string()),
+                Some(_) => "a time between 1970 and now",
+                None => "a time such as 2026-03-01T12:00:00Z, a number since 1970, or now",
+            },
+            false if text.is_empty() || text.len() > MAX_POSITION_BYTES || text.contains(is_unprintable) => {
+                "a position"
+            }
+            false => return Ok(text.to_owned()),
+        };
+        Err(BackendError::Invalid(format!("`{name}` must be {expected}")))
+    };
+    let (from, to) = (point("from", from.trim())?, point("to", to.trim())?);
+    let is_number = |text: &str| text.parse::<serde_json::Number>().is_ok();
+    let order = match settings.is_timed() {
+        true => Some(from.parse::<i64>().ok().cmp(&to.parse().ok())),
+        false => compare_positions(document, &from, &to).filter(|_| is_number(&from) == is_number(&to)),
+    };
+    match order {
+        Some(order) if order.is_le() => Ok(BackfillRequest { id: now, from, to }),
+        Some(_) => Err(BackendError::Invalid("`from` is after `to`; swap them".to_owned())),
+        None => Err(BackendError::Invalid(
+            "`from` and `to` must be positions of the feed, because `backfill.by` is `position`".to_owned(),
+        )),
+    }
 }
 
 /// Checks that a flow can replay its rejected records now.

@@ -94,6 +94,7 @@ pub fn applied(
     let former_documents = if is_stopped { Vec::new() } else { former_documents(seen, document)? };
     let is_same_database = existing.document.sink.database() == document.sink.database();
     let keeps_seek = existing.position_change(document, keep).is_none_or(|change| change.may_keep_position());
+    let scale = |document: &Document| document.backfill.as_ref().map(|settings| settings.is_timed());
     let ignores_next_link = document.source.get::<HttpSource>().is_some_and(|http| http.ignore_next_link);
     let flow = Flow {
         document: document.clone().into(),
@@ -102,6 +103,10 @@ pub fn applied(
         requested_node: None,
         seek: existing.seek.clone().filter(|_| is_same_database && keeps_seek),
         replay: existing.replay.clone().filter(|_| is_same_database),
+        backfill: existing
+            .backfill
+            .clone()
+            .filter(|_| is_same_database && scale(&existing.document) == scale(document)),
         left_unread: existing.left_unread.clone().filter(|_| !ignores_next_link),
         ..existing.clone()
     };
@@ -199,13 +204,20 @@ pub fn changed(
                 ..existing.clone()
             }))
         }
-        FlowChange::Restart { .. } | FlowChange::Move { .. } | FlowChange::Acknowledge { .. }
+        FlowChange::Restart { .. }
+        | FlowChange::Move { .. }
+        | FlowChange::Acknowledge { .. }
+        | FlowChange::Backfill(_)
             if existing.desired != Desired::Run =>
         {
             not_now("is suspended or terminated; resume it first")
         }
-        FlowChange::Restart { from_start: false } => Ok(Some(Flow { replay: None, ..restarted(existing) })),
-        FlowChange::Restart { from_start: true } => Ok(Some(Flow { replay: None, ..reset(existing, lineage, now) })),
+        FlowChange::Restart { from_start: false } => {
+            Ok(Some(Flow { replay: None, backfill: None, ..restarted(existing) }))
+        }
+        FlowChange::Restart { from_start: true } => {
+            Ok(Some(Flow { replay: None, backfill: None, ..reset(existing, lineage, now) }))
+        }
         FlowChange::Seek { position } => {
             check_seek(existing, position)?;
             Ok(Some(Flow { seek: Some(position.as_str().into()), ..reset(existing, lineage, now) }))
@@ -213,6 +225,9 @@ pub fn changed(
         FlowChange::Replay { through } => {
             check_replay(existing)?;
             Ok(Some(Flow { replay: Some(Box::new(*through)), ..restarted(existing) }))
+        }
+        FlowChange::Backfill(range) => {
+            Ok(Some(Flow { backfill: Some(Box::new(range.clone())), ..restarted(existing) }))
         }
         FlowChange::Acknowledge { loss } if existing.acknowledged_loss() == Some(*loss) => Ok(None),
         FlowChange::Acknowledge { loss } => {

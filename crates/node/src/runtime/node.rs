@@ -612,6 +612,7 @@ impl Shell {
             interruptions: local.map(|local| local.interruptions.before_start(order)).unwrap_or_default(),
             seek: order.flow.seek.clone(),
             replay: order.flow.replay.as_deref().copied(),
+            backfill: order.flow.backfill.clone(),
             carried: order.flow.carried().to_vec(),
             rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
             left_backlog: order.assignment.left_backlog.as_deref().copied(),

@@ -7,6 +7,7 @@ use tenure_api::views::{AvailabilityView, FlowAvailabilityView, GapView, GapsVie
 use tenure_document::flow::{reason::Code, spec::Span};
 use tenure_flow_rules::gap::{GapRecords, MAX_GAPS_PER_FLOW, reasons};
 
+use super::backfill;
 use crate::commands::{
     client::Client,
     failure::{Failure, note},
@@ -114,13 +115,25 @@ fn gap_row(gap: &GapView) -> [String; 7] {
         Some(end) => end,
     };
     let shown = |position: Option<&String>| show::or_dash(position.map(|it| show::shortened(it, MAX_POSITION_CHARS)));
-    let positions = match (gap.position_before.as_ref(), gap.position_after.as_ref()) {
+    let requested = gap.backfill.as_ref().filter(|it| it.request.is_some()).map(|it| (Some(&it.from), Some(&it.to)));
+    let positions = match requested.unwrap_or((gap.position_before.as_ref(), gap.position_after.as_ref())) {
         (None, None) => "-".to_owned(),
         (before, after) => format!("{} -> {}", shown(before), shown(after)),
     };
     let why = format!("{} ({})", gap.title, gap.reason);
     let mark = if gap.is_start_exact { "" } else { "~" };
     let records = gap.missing.map_or_else(|| show::or_dash(gap.records.as_ref()), |it| format!("{it} missing"));
+    let records = match gap.backfill.as_ref().filter(|it| !it.is_finished || it.shortfall.is_some()) {
+        Some(it) => {
+            let state = if it.is_finished {
+                "backfill incomplete".to_owned()
+            } else {
+                format!("backfill: {}", backfill::describe(it))
+            };
+            if gap.records.is_some() { format!("{records}; {state}") } else { state }
+        }
+        None => records,
+    };
     let (end, length) = if is_instant(gap) { ("-".to_owned(), "-".to_owned()) } else { (end, length(gap.duration_ms)) };
     [format!("{start}{mark}"), end, length, why, positions, records, detail(gap)]
 }
@@ -136,7 +149,9 @@ fn is_loss(gap: &GapView) -> bool {
 
 /// True if the row records an event, which has a time but no duration.
 fn is_instant(gap: &GapView) -> bool {
-    gap.kind == "failure" && gap.ended_at.is_some() && gap.duration_ms == 0
+    (gap.kind == "failure" || gap.reason == reasons::BACKFILL_REQUESTED)
+        && gap.ended_at.is_some()
+        && gap.duration_ms == 0
 }
 
 fn detail(gap: &GapView) -> String {
@@ -166,8 +181,12 @@ fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
     } else if recorded_since.is_some() {
         lines.push(format!("the flow's history does not reach back {since}; nothing is recorded before that time"));
     }
-    let loss =
-        view.gaps.iter().rfind(|gap| is_loss(gap) && gap.records.as_deref() != Some(GapRecords::Replayed.as_str()));
+    let shortfall = view.gaps.iter().rev().find_map(|gap| gap.backfill.as_ref()?.shortfall.as_ref());
+    lines.extend(shortfall.map(|why| format!("latest incomplete backfill: {why}")));
+    let is_repaired = |gap: &GapView| {
+        matches!(gap.records.as_deref().map(GapRecords::parse), Some(GapRecords::Replayed | GapRecords::Backfilled))
+    };
+    let loss = view.gaps.iter().rfind(|gap| is_loss(gap) && !is_repaired(gap));
     lines.extend(loss.map(|gap| format!("latest loss: {}", gap.last_error.as_ref().unwrap_or(&gap.detail))));
     let ongoing = view.gaps.last().filter(|gap| gap.ended_at.is_none());
     lines.extend(ongoing.map(|gap| format!("ongoing: {}", detail(gap))));
