@@ -28,6 +28,8 @@ pub enum Disruption {
     NodeFailure,
     /// The upstream closes one connection without notice.
     Disconnect,
+    /// The upstream closes all connections at once, or is down.
+    UpstreamOutage,
     /// The holder and the standby are lost together. This applies only to a flow with a standby.
     DoubleFailure,
     /// The sink fails over to a replica that lags by less than 30 seconds. This applies only to a database sink, and
@@ -42,7 +44,7 @@ pub struct Survival {
     pub event: Disruption,
     /// True if the flow loses no records.
     pub survives: bool,
-    /// The setting with which the flow would survive the event, if it does not yet and may have `continuity`.
+    /// The setting with which the flow would survive the event, if it does not yet and may have that setting.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub covered_by: Option<&'static str>,
 }
@@ -67,11 +69,16 @@ pub fn survival(document: &Document) -> Vec<Survival> {
         (Disruption::Renewal, renews, Some("continuity.renew_every or continuity.renew_on")),
         (Disruption::NodeFailure, has_standby, standby),
         (Disruption::Disconnect, has_standby, standby),
+        (Disruption::UpstreamOutage, false, None),
     ];
     let may_have_continuity = document.continuity_obstacles().is_empty();
     let outcome = |(event, is_covered, setting): (Disruption, bool, Option<&'static str>)| {
-        let survives = resumes || is_covered;
-        Survival { event, survives, covered_by: setting.filter(|_| !survives && may_have_continuity) }
+        let survives = resumes || is_covered || document.backfill.is_some();
+        let setting = match event {
+            Disruption::UpstreamOutage => document.backfill_obstacle().is_none().then_some("backfill"),
+            _ => setting.filter(|_| may_have_continuity),
+        };
+        Survival { event, survives, covered_by: setting.filter(|_| !survives) }
     };
     let double_failure = has_standby.then_some((Disruption::DoubleFailure, false, None));
     let is_repaired = document.sink.capabilities().is_fenced() && !document.source.finite;
@@ -96,18 +103,22 @@ mod tests {
 
     #[test]
     fn the_disruptions_that_lose_records_depend_on_the_source_and_the_continuity_mode() {
-        use Disruption::{Disconnect, DoubleFailure, Move, NodeFailure, Renewal, Restart, StoreOutage};
+        use Disruption::{Disconnect, DoubleFailure, Move, NodeFailure, Renewal, Restart, StoreOutage, UpstreamOutage};
         let live = json!({ "tcp": { "address": "h:1" } });
         let resuming = json!({ "tcp": { "address": "h:1", "hello": "{position}" } });
         let strict = json!({ "tcp": { "address": "h:1" }, "readers": "one" });
         for (source, continuity, expected) in [
             (&resuming, Value::Null, vec![]),
-            (&strict, Value::Null, vec![StoreOutage, Restart, Move, Renewal, NodeFailure, Disconnect]),
-            (&live, Value::Null, vec![Restart, Move, Renewal, NodeFailure, Disconnect]),
-            (&live, json!({ "mode": "overlap" }), vec![Renewal, NodeFailure, Disconnect]),
-            (&live, json!({ "mode": "overlap", "renew_on": { "at": "/bye" } }), vec![NodeFailure, Disconnect]),
-            (&live, json!({ "mode": "standby" }), vec![Renewal, DoubleFailure]),
-            (&live, json!({ "mode": "standby", "renew_every": "23h" }), vec![DoubleFailure]),
+            (&strict, Value::Null, vec![StoreOutage, Restart, Move, Renewal, NodeFailure, Disconnect, UpstreamOutage]),
+            (&live, Value::Null, vec![Restart, Move, Renewal, NodeFailure, Disconnect, UpstreamOutage]),
+            (&live, json!({ "mode": "overlap" }), vec![Renewal, NodeFailure, Disconnect, UpstreamOutage]),
+            (
+                &live,
+                json!({ "mode": "overlap", "renew_on": { "at": "/bye" } }),
+                vec![NodeFailure, Disconnect, UpstreamOutage],
+            ),
+            (&live, json!({ "mode": "standby" }), vec![Renewal, UpstreamOutage, DoubleFailure]),
+            (&live, json!({ "mode": "standby", "renew_every": "23h" }), vec![UpstreamOutage, DoubleFailure]),
         ] {
             let all = outcomes(source, &continuity);
             let losing: Vec<Disruption> = all.iter().filter(|it| !it.survives).map(|it| it.event).collect();
@@ -124,9 +135,9 @@ mod tests {
         let (overlap, standby) = ("continuity.mode: overlap", "continuity.mode: standby");
         assert_eq!(
             suggested(json!({ "tcp": { "address": "h:1" } })),
-            [overlap, overlap, "continuity.renew_every or continuity.renew_on", standby, standby]
+            [overlap, overlap, "continuity.renew_every or continuity.renew_on", standby, standby, "backfill"]
         );
-        assert_eq!(suggested(json!({ "tcp": { "address": "h:1" }, "readers": "one" })), [""; 0]);
-        assert_eq!(suggested(json!({ "http": { "url": "http://h/", "every": "5s" } })), [""; 0]);
+        assert_eq!(suggested(json!({ "tcp": { "address": "h:1" }, "readers": "one" })), ["backfill"]);
+        assert_eq!(suggested(json!({ "http": { "url": "http://h/", "every": "5s" } })), ["backfill"]);
     }
 }

@@ -2,6 +2,7 @@
 //! document, so no cluster is needed. If a reachable cluster runs the flow and reports a problem that affects the
 //! delivery guarantee, that problem is printed instead of the guarantee.
 
+mod backfill;
 mod catalog;
 mod caveats;
 mod continuity;
@@ -94,12 +95,19 @@ fn explain(spec: &Spec) -> Explanation {
     let promise = guarantees(spec.document());
     let strict = spec.on_lease_loss();
     let mut because = vec![
-        ("data", unstored::data(spec).or_else(|| continuity::data(spec)).unwrap_or_else(|| data(spec, promise))),
+        (
+            "data",
+            unstored::data(spec)
+                .or_else(|| backfill::data(spec, promise.replay))
+                .or_else(|| continuity::data(spec))
+                .unwrap_or_else(|| data(spec, promise)),
+        ),
         ("stale holder", format!("{}\nbecause {}", promise.fencing, spec.sink.settings().fencing_reason())),
         ("readers", continuity::readers(spec).unwrap_or_else(|| readers(promise.one_reader).to_owned())),
         ("doubt", lease_loss(strict, spec, promise)),
         ("gaps", gaps(spec)),
     ];
+    because.extend(backfill::entry(spec));
     let events = tenure_flow_rules::survival::survival(spec.document());
     because.extend(survival::entries(spec, promise.replay, &events));
     Explanation {
@@ -303,7 +311,8 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if promise.replay == Replay::FireAndForget && !spec.source.capabilities().keeps_position {
+    if promise.replay == Replay::FireAndForget && !spec.source.capabilities().keeps_position && spec.backfill.is_none()
+    {
         notes.push(
             "records that the upstream sends while no node is connected are lost, because the feed cannot be resumed"
                 .to_owned(),
@@ -416,7 +425,7 @@ mod tests {
                 "{text}"
             );
             assert_eq!(
-                (survives.contains("outage of"), loses.contains("outage of")),
+                (survives.contains("the cluster's store"), loses.contains("the cluster's store")),
                 (!is_strict, is_strict),
                 "{text}"
             );
@@ -432,7 +441,8 @@ mod tests {
         assert!(text.contains("killed or frozen (to prevent this, set continuity.mode: standby)"), "{text}");
         assert!(text.contains("`continuity` requires a `position`"), "{text}");
         let text = single_spaced(&explanation(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }"));
-        assert!(text.contains("`continuity` cannot protect this flow") && !text.contains("to prevent this"), "{text}");
+        assert!(text.contains("`continuity` cannot protect this flow") && !text.contains("set continuity"), "{text}");
+        assert!(text.contains("(to prevent this, set backfill)"), "{text}");
     }
 
     #[test]

@@ -56,6 +56,7 @@ fn affects_guarantees(path: &str) -> bool {
             | ["source", _, "tls" | "events"]
             | ["supervision", "on_lease_loss" | "freshness"]
             | ["sink", _, "on_conflict" | "linger"]
+            | ["backfill", "margin"]
             | ["continuity", "mode" | "window"]
     )
 }

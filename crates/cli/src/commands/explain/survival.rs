@@ -45,6 +45,11 @@ fn of_live_feed(spec: &Spec, events: &[Survival]) -> Vec<(&'static str, String)>
         "what the upstream drops for a slow reader, because a flow with a full backlog and a slow sink pauses",
         unstored,
     ];
+    if spec.backfill.is_some() {
+        let loses = "only the records of a gap that the history no longer has; that gap keeps its verdict, and the flow \
+            shows a warning";
+        return vec![(SURVIVES, survives.join(";\n")), ("loses", loses.to_owned())];
+    }
     let loses: Vec<String> =
         events.iter().filter(|it| !it.survives).map(loss).chain(of_backlog.map(str::to_owned)).collect();
     vec![(SURVIVES, survives.join(";\n")), ("loses", loses.join(";\n"))]
@@ -62,6 +67,7 @@ fn description(event: Disruption) -> &'static str {
         Disruption::Renewal => "the closing of all connections by the upstream, at a fixed age or after a notice",
         Disruption::NodeFailure => "the failover from a node that is killed or frozen",
         Disruption::Disconnect => "an unexpected loss of one connection",
+        Disruption::UpstreamOutage => "an outage of the upstream, or its closing of all connections without notice",
         Disruption::DoubleFailure => "the loss of both the holder and the standby",
         Disruption::SinkFailover => {
             "a failover of the database to a replica that lags by less than 30 seconds, if the node's copies of those \
