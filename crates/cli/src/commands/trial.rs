@@ -1,5 +1,6 @@
 //! `tenure try`: runs a flow's real pipeline on this machine, with a recorder in place of its sink.
 
+mod backfill;
 mod body;
 mod clock;
 mod messages;
@@ -21,6 +22,7 @@ use std::{
 
 use clap::{Args, builder::RangedI64ValueParser};
 use indicatif::ProgressBar;
+use serde::Serialize;
 use tenure_codec::record::Position;
 use tenure_config::RawConfig;
 use tenure_document::{
@@ -32,20 +34,23 @@ use tenure_document::{
     token::{Holder, Token},
 };
 use tenure_flow_rules::{
+    gap::BackfillRequest,
     grant::{Grant, Validity},
     supervisor::Exit,
 };
 use tenure_net::transcript;
-use tenure_node::documents::LoadedDocuments;
+use tenure_node::{backend::backfill_request, documents::LoadedDocuments};
 use tenure_pipeline::{
     pipeline,
     pipeline::{Parts, memory::MemoryBudget},
     source::{Opener, SourceSecrets},
+    world::World,
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_system::bounded;
 
 use self::{
+    backfill::{BackfillReport, BackfillTrial},
     body::RequestBody,
     clock::TrialClock,
     recorder::{Recorder, TrialEnd},
@@ -59,6 +64,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   tenure try prices.yaml                        show the conversation and the first 10 records
   tenure try prices.yaml --position 1200        check that the feed resumes after a position
+  tenure try prices.yaml --backfill             also read the same records from the history
   tenure try customers.yaml --id acme.prices    try one row of a catalog
   tenure try orders.yaml --body sample.ndjson   try a flow that has an ingest source
 
@@ -100,12 +106,38 @@ pub(super) struct Trial {
     /// Connect even if the source has `readers: one`. The upstream may then disconnect a running flow.
     #[arg(long)]
     force: bool,
+    /// Also test the flow's `backfill`: wait for its `margin`, read the records that have just arrived from the history,
+    /// and compare the rows.
+    #[arg(long)]
+    backfill: bool,
+    /// With --backfill: read the range from this position or time instead.
+    #[arg(long, value_name = "POSITION|TIME", requires_all = ["backfill", "to"])]
+    from: Option<String>,
+    /// With --backfill: the end of that range.
+    #[arg(long, value_name = "POSITION|TIME", requires = "from")]
+    to: Option<String>,
+}
+
+/// The result with `--backfill`.
+#[derive(Serialize)]
+struct ReportWithBackfill<'r> {
+    #[serde(flatten)]
+    feed: &'r TrialReport,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backfill: Option<&'r BackfillReport>,
 }
 
 impl Trial {
     pub(super) async fn run(&self, format: Format) -> Result<(), Failure> {
         let spec = Arc::new(without_linger(self.flow().await?)?);
-        let opener = self.opener(&spec)?;
+        let (opener, clock) = (self.opener(&spec)?, TrialClock { started: Instant::now() });
+        let started = (&clock as &dyn World).unix_micros() / 1_000;
+        if self.backfill && spec.backfill.is_none() {
+            return Err(Failure::Usage(format!("--backfill has no effect, because {} has no `backfill`", spec.id)));
+        }
+        let chosen =
+            self.from.as_deref().zip(self.to.as_deref()).map(|(from, to)| backfill_request(&spec, [from, to], started));
+        let chosen = chosen.transpose().map_err(|error| Failure::Usage(error.to_string()))?;
         let masks = match spec.source.capabilities().is_pushed {
             // The token authenticates senders, and this command receives no request.
             true => Masks::default(),
@@ -118,14 +150,52 @@ impl Trial {
         let spinner = ProgressBar::new_spinner().with_message(format!("trying {} for up to {}", spec.id, self.timeout));
         spinner.enable_steady_tick(Duration::from_millis(100));
         let exit = self.record(opener, &recorder).await;
+        let report = TrialReport::of(&recorder, exit);
+        let backfill = match self.backfill && (report.error.is_none() || chosen.is_some()) {
+            true => {
+                spinner.set_message(format!("trying the backfill of {}", spec.id));
+                self.try_backfill(&recorder, &report, chosen, (&clock, started)).await.map(Some)
+            }
+            false => Ok(None),
+        };
         spinner.finish_and_clear();
 
-        let report = TrialReport::of(&recorder, exit);
+        let backfill = backfill?;
         match format {
-            Format::Table => output::print(&report)?,
-            Format::Json | Format::Ndjson => show::json(format, &report)?,
+            Format::Table => {
+                output::print(&report)?;
+                backfill.iter().try_for_each(|backfill| backfill.print(&report.columns))?;
+            }
+            _ => show::json(format, &ReportWithBackfill { feed: &report, backfill: backfill.as_ref() })?,
         }
-        report.error.map_or(Ok(()), |error| Err(Failure::Failed(error)))
+        let of_backfill = || Some(format!("the backfill of {} would not work: {}", spec.id, backfill?.error?));
+        report.error.or_else(of_backfill).map_or(Ok(()), |error| Err(Failure::Failed(error)))
+    }
+
+    /// Reads the `chosen` range from the history, or else the range of the records that have arrived since `started`.
+    async fn try_backfill(
+        &self,
+        recorder: &Recorder,
+        report: &TrialReport,
+        chosen: Option<BackfillRequest>,
+        (world, started): (&dyn World, i64),
+    ) -> Result<BackfillReport, Failure> {
+        let (spec, opener) = (&*recorder.spec, &Sources::new(ExecList::default()).for_preview());
+        let trial = BackfillTrial { spec, opener, world, shown: self.records as usize };
+        let Some(settings) = spec.backfill.as_ref().filter(|_| chosen.is_none()) else {
+            return trial.run(&chosen.unwrap_or_default(), None).await;
+        };
+        let (from, to) = match recorder.first_position.get().zip(recorder.gauge.position()) {
+            _ if settings.is_timed() => (started.to_string(), (world.unix_micros() / 1_000).to_string()),
+            Some((first, last)) => (first.0.to_string(), last.0.to_string()),
+            None => {
+                return Err(Failure::failed(
+                    "cannot try the backfill, because no record had a position; check the codec's `position`",
+                ));
+            }
+        };
+        world.sleep(settings.margin()).await;
+        trial.run(&BackfillRequest { id: started, from, to }, Some(&report.lists.rows)).await
     }
 
     /// Reads the documents and returns the flow to try.

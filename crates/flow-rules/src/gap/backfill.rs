@@ -14,7 +14,7 @@ use super::{Gap, GapRecords, SinkTime, evidence::distance};
 const STORED_PREFIX: &str = "backfill=";
 
 /// A range that a user has asked a flow to fill.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BackfillRequest {
     /// The time of the request, which identifies it.
     pub id: SinkTime,

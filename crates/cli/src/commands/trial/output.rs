@@ -4,7 +4,7 @@ use comfy_table::ContentArrangement;
 use serde_json::value::RawValue;
 
 use super::{
-    recorder::{Dropped, Entry, EntryKind},
+    recorder::{Dropped, Entry, EntryKind, Lists},
     report::TrialReport,
     routes::TableRows,
 };
@@ -49,6 +49,15 @@ pub(super) fn print(report: &TrialReport) -> Result<(), Failure> {
     facts.push(("sink", format!("{} (not opened; nothing was written)", report.sink)));
     facts.extend(report.warnings.iter().map(|warning| ("warning", show::printable(warning))));
     show::facts(&facts)
+}
+
+/// Prints what the feed's history has returned. It had this number of `rows`.
+pub(super) fn print_history(lists: &Lists, columns: &[Box<str>], rows: u64) -> Result<(), Failure> {
+    let first_lines = lists.conversation.iter().filter_map(|entry| entry_lines(entry).into_iter().next());
+    section("Requests of the history", &first_lines.collect::<Vec<_>>())?;
+    print_rows(&title("Rows of the history", lists.rows.len() as u64, rows), columns, &lists.rows)?;
+    let rejected = lists.rejected.iter().flat_map(|it| [line(&it.record), format!("  error: {}", line(&it.error))]);
+    section("Rejected records of the history", &rejected.collect::<Vec<_>>())
 }
 
 fn entry_lines(Entry { kind, text, .. }: &Entry) -> Vec<String> {

@@ -1,14 +1,14 @@
 //! Collects what happens while a flow is tried, and decides when to stop. Text is masked before it is kept.
 
 use std::{
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::{Duration, Instant},
 };
 
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
-use tenure_codec::record::{Cell, Row};
+use tenure_codec::record::{Cell, Position, Row};
 use tenure_document::flow::Spec;
 use tenure_net::transcript::Transmission;
 use tenure_pipeline::{
@@ -38,6 +38,8 @@ pub(super) struct Recorder {
     pub(super) stop: StopSignal,
     pub(super) masks: Masks,
     pub(super) timeout: Duration,
+    /// The position of the first batch that had one.
+    pub(super) first_position: OnceLock<Position>,
     /// The number of records to read, which is also the maximum length of each list of records.
     wanted: usize,
     started: Instant,
@@ -121,8 +123,20 @@ impl Recorder {
         }
         let (routes, lists) = (TrialRoutes::of(&spec), Lists { tables: TableRows::of(&spec), ..Lists::default() });
         let recording = Mutex::new(Recording { lists, has_value: vec![false; columns.len()], ..Recording::default() });
-        let (gauge, stop) = (Arc::default(), StopSignal::new());
-        Recorder { spec, columns, routes, gauge, stop, masks, timeout, wanted, started: Instant::now(), recording }
+        let (gauge, stop, first_position) = (Arc::default(), StopSignal::new(), OnceLock::new());
+        Recorder {
+            spec,
+            columns,
+            routes,
+            gauge,
+            stop,
+            masks,
+            timeout,
+            first_position,
+            wanted,
+            started: Instant::now(),
+            recording,
+        }
     }
 
     pub(super) fn recording(&self) -> MutexGuard<'_, Recording> {

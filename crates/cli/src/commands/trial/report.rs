@@ -147,7 +147,7 @@ impl TrialReport {
                 "no record has a position at {}, so the flow could not resume; check the codec's `position`",
                 position.pointer()
             )),
-            Some(_) if resumes && !sends_position(spec) => warnings.push(
+            Some(_) if resumes && !sends_position(spec) && spec.backfill.is_none() => warnings.push(
                 "the source does not send {position} to the upstream, so a reconnect cannot ask for missed records"
                     .to_owned(),
             ),

@@ -27,24 +27,32 @@ impl FlowSink for RecordingSink {
     }
 
     fn write(&self, _: Permit<'_>, _: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let recorder = &self.recorder;
-        batch.rejected.iter().for_each(|rejected| recorder.rejected(&rejected.raw, &rejected.error));
-        let mut rows = 0;
-        for row in batch.rows.iter() {
-            let checked = match &recorder.routes {
-                Some(routes) => routes.check(row).map_err(|error| (routes.routing.readable(row), error)),
-                None => built::check_row(&recorder.spec.sink, row)
-                    .map_err(|error| (readable(&recorder.columns, row.iter()), error)),
-            };
-            match checked {
-                Ok(()) => {
-                    recorder.row(row);
-                    rows += 1;
-                }
-                Err((text, error)) => recorder.rejected(text.as_bytes(), &error),
-            }
+        if let Some(position) = batch.position.as_ref().filter(|position| !position.0.is_empty()) {
+            self.recorder.first_position.get_or_init(|| position.clone());
         }
+        let rows = record_batch(&self.recorder, &batch);
         let rejected = (batch.rejected.len() + batch.rows.len()) as u64 - rows;
         Box::pin(ready(Written::Committed { rows, rejected }))
     }
+}
+
+/// Passes the rows and the rejected records of a batch to the recorder. Returns the number of rows that would be stored.
+pub(super) fn record_batch(recorder: &Recorder, batch: &Batch) -> u64 {
+    batch.rejected.iter().for_each(|rejected| recorder.rejected(&rejected.raw, &rejected.error));
+    let mut rows = 0;
+    for row in batch.rows.iter() {
+        let checked = match &recorder.routes {
+            Some(routes) => routes.check(row).map_err(|error| (routes.routing.readable(row), error)),
+            None => built::check_row(&recorder.spec.sink, row)
+                .map_err(|error| (readable(&recorder.columns, row.iter()), error)),
+        };
+        match checked {
+            Ok(()) => {
+                recorder.row(row);
+                rows += 1;
+            }
+            Err((text, error)) => recorder.rejected(text.as_bytes(), &error),
+        }
+    }
+    rows
 }
