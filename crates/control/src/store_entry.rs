@@ -9,6 +9,7 @@ pub mod holds;
 mod last_commit;
 mod needed_release;
 pub(crate) mod rollout;
+mod refresh_token;
 pub(crate) mod self_check;
 pub(crate) mod transfer;
 
@@ -27,15 +28,15 @@ use tenure_document::{
     sharing::Shared,
     token::Token,
 };
-use tenure_flow_rules::gap::BackfillRequest;
 use tenure_flow_rules::{
-    gap::{AcknowledgedLoss, LeftBacklog, SinkTime},
+    gap::{AcknowledgedLoss, BackfillRequest, LeftBacklog, SinkTime},
     last_commit::LastCommit,
     scope::{PositionChange, ScopeHistory},
 };
 
 pub use self::connections::{ComparisonProblem, Connections, SecondReader, SecondState, UpstreamFacts};
 pub use self::needed_release::ReleaseMark;
+pub use self::refresh_token::{RefreshTokens, StoredRefreshToken};
 use self::{
     catalog::Owner,
     history::{FlowAction, FlowActions, Stamp, Stamped},
@@ -69,6 +70,9 @@ pub struct Flow {
     /// field changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backfill: Option<Box<BackfillRequest>>,
+    /// The refresh token of each `oauth2` parameter that has one. Only the flow's holder starts to change an entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refresh_tokens: Option<Box<RefreshTokens>>,
     /// The tables that the flow has left, and the request of `apply --keep-positions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scopes: Option<Box<ScopeHistory>>,
@@ -440,6 +444,7 @@ impl HasSecrets for Flow {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         self.document.change_secrets(change);
         self.former_documents.iter_mut().for_each(|former| former.document.change_secrets(change));
+        self.refresh_tokens.iter_mut().flat_map(|all| &mut all.0).flat_map(|it| &mut it.token).for_each(change);
     }
 }
 
@@ -455,6 +460,7 @@ impl Flow {
             seek: None,
             replay: None,
             backfill: None,
+            refresh_tokens: None,
             scopes: None,
             requested_node: None,
             forget: false,

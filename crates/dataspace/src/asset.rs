@@ -111,6 +111,7 @@ impl Asset {
                 client_id: Text::Literal { text: client_id },
                 client_secret: client_secret.file(environment).await?,
                 scope,
+                refresh_token: None,
                 audience: None,
                 client_auth,
                 key_id,

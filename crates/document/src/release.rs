@@ -23,6 +23,7 @@ use crate::{
 /// The additions to flow documents that do not belong to one source, codec or sink.
 const ADDED: Additions = &[
     ("params.*.[]", Release(0, 5, 0)),
+    ("params.*.oauth2.refresh_token", Release(0, 5, 0)),
     ("params.*.time", Release(0, 5, 0)),
     ("backfill", Release(0, 5, 0)),
     ("continuity.repeats", Release(0, 5, 0)),

@@ -361,6 +361,7 @@ impl Startup<'_> {
         let sources = Sources::new(ExecList::new(config.exec.clone()))
             .limited(config.connection_limits.clone())
             .restricted(config.flow_access.clone())
+            .with_refresh_tokens(Arc::new(context.refresh_tokens))
             .fed_by(settings.inlets.clone());
         ConnectSetup { world: context.world, opener: Unsealing::wrap(sources, context.keys), sinks }
     }

@@ -1,8 +1,9 @@
-//! The OAuth 2.0 client, which gets access tokens with the client credentials grant and caches them.
+//! The OAuth 2.0 client, which gets access tokens and caches them.
 
 mod assertion;
 mod cache;
 mod request;
+mod rotation;
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use self::cache::TokenCache;
 pub use self::{
     cache::IssuedToken,
     request::{ClientCredentials, TokenRequest, issued_token},
+    rotation::{ROTATION_TIMEOUT, RefreshToken, RefreshTokenStore, RotationOutcome, TokenRotation},
 };
 use crate::http::HttpClient;
 

@@ -31,6 +31,7 @@ use tenure_pipeline::{
 use tenure_store::{Key, Store};
 use tokio::sync::{mpsc, watch};
 
+use crate::runtime::refresh_tokens::FlowRefreshTokens;
 use crate::{
     parcels::{ParcelReceiver, ParcelTransport},
     read_model::ReadModel,
@@ -108,6 +109,8 @@ pub struct ConnectorContext<'a> {
     pub world: Arc<dyn World>,
     /// The keys that decrypt sealed secrets.
     pub keys: Arc<ClusterKeys>,
+    /// Keeps the refresh tokens of flows.
+    pub refresh_tokens: FlowRefreshTokens,
     control: &'a Arc<dyn Process>,
     store: &'a Arc<dyn Store>,
 }
@@ -211,8 +214,15 @@ impl NodeBuilder {
         let NodeBuilder { setup, record, store, control, data, metrics, .. } = self;
         let name = setup.name.clone();
         let keys = ClusterKeys::new(control.clone(), Arc::clone(&store), self.wrapping_keys);
-        let context =
-            ConnectorContext { world: data.clone(), keys: Arc::clone(&keys), control: &control, store: &store };
+        let me = (name.clone(), record.holder);
+        let refresh_tokens = FlowRefreshTokens::new(me, control.clone(), Arc::clone(&store), Arc::clone(&keys));
+        let context = ConnectorContext {
+            world: data.clone(),
+            keys: Arc::clone(&keys),
+            refresh_tokens: refresh_tokens.clone(),
+            control: &control,
+            store: &store,
+        };
         let (backlogs, spooler) = Backlogs::new(self.backlogs, data.clone(), &setup.rng);
         critical_task::spawn(&data, "the spooler", spooler);
         let feeds = LiveFeeds::new(backlogs.clone());
@@ -270,6 +280,7 @@ impl NodeBuilder {
             node,
             courier,
             receiver,
+            refresh_tokens,
             coordinator: None,
             backend: None,
         };
@@ -300,6 +311,7 @@ pub struct RunningNode {
     node: NodeHandle,
     courier: Arc<Courier>,
     receiver: ParcelReceiver,
+    refresh_tokens: FlowRefreshTokens,
     coordinator: Option<CoordinatorHandle>,
     backend: Option<Arc<ServerBackend>>,
 }
@@ -416,10 +428,13 @@ impl RunningNode {
         clock.timeout(deadline.handover_ends_at().since(clock.now()), select(leaving, hurrying)).await.is_some()
     }
 
-    /// Saves the node's backlogs, passes them to other nodes, and logs what remains. Call this after
+    /// Saves the node's backlogs, passes them to other nodes, and logs what remains. Also waits for the
+    /// refresh tokens that are being replaced. Call this after
     /// [`RunningNode::hand_over`].
     pub async fn pass_backlogs(&self, deadline: ShutdownDeadline) {
         self.receiver.close();
-        self.courier.finish(&*self.control, deadline).await;
+        let clock: &dyn World = &*self.control;
+        let saved = clock.timeout(deadline.exit_begins_at().since(clock.now()), self.refresh_tokens.saved());
+        futures_util::future::join(self.courier.finish(clock, deadline), saved).await;
     }
 }

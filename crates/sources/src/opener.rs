@@ -18,7 +18,7 @@ use tenure_flow_rules::{reads::may_delay_reads, upstream::Limit};
 use tenure_net::{
     download::Download,
     http::{HttpClient, Route},
-    oauth2::{ClientCredentials, TokenClient, TokenRequest},
+    oauth2::{ClientCredentials, RefreshToken, RefreshTokenStore, TokenClient, TokenRequest},
     probe::probe,
     reach::Reach,
     unauthorized,
@@ -54,6 +54,7 @@ pub struct Sources {
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
     tokens: TokenClient,
+    refresh_tokens: Option<Arc<dyn RefreshTokenStore>>,
     logins: KeptLogins,
     /// This is shared instead of cloned, because its clones count the connections.
     reactor: Arc<SlowReactor>,
@@ -92,6 +93,7 @@ impl Sources {
             inlets: Inlets::default(),
             upstreams,
             tokens: TokenClient::new(http),
+            refresh_tokens: None,
             logins: KeptLogins::default(),
             reactor: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
@@ -115,6 +117,12 @@ impl Sources {
     #[must_use]
     pub fn fed_by(self, inlets: Inlets) -> Sources {
         Sources { inlets, ..self }
+    }
+
+    /// Sets the store without which no flow can use a refresh token.
+    #[must_use]
+    pub fn with_refresh_tokens(self, store: Arc<dyn RefreshTokenStore>) -> Sources {
+        Sources { refresh_tokens: Some(store), ..self }
     }
 
     /// Opens sources without affecting a running flow of the same document. An `mqtt` source then uses a temporary
@@ -253,7 +261,16 @@ impl Sources {
         // request would connect at once.
         for (name, param) in spec.logins().filter(|(name, _)| spec.uses_placeholder(name)) {
             let LoginParam::Oauth2(oauth2) = param else { continue };
-            let request = token_request(spec, oauth2, secrets, self.timeout_after)?;
+            let mut request = token_request(spec, oauth2, secrets, self.timeout_after)?;
+            if let Some(first) = &oauth2.refresh_token {
+                let store = self.refresh_tokens.clone().ok_or_else(|| {
+                    let why = "only a running flow can use a refresh token, because the next one must be saved; to try \
+                        the flow, replace the parameter with an access token";
+                    Reason::new(Code::SourceFailed, format!("cannot compute params.{name}: {why}"))
+                })?;
+                let (flow, param, first) = (spec.id.clone(), name.to_owned(), secrets.value(first)?.to_owned());
+                request = request.with_refresh_token(RefreshToken { flow, param, first, store });
+            }
             let token = self.tokens.token(&request, None).await?;
             login.tokens.push((name, request, token));
         }

@@ -54,6 +54,15 @@ impl Export {
                  anyone who can read the export can read the flows' secrets",
             );
         }
+        let rotates = |record: serde_json::Value| record["refresh_tokens"].is_array() && record["desired"] == "run";
+        let rotating = export.flows.iter().filter(|flow| serde_json::from_str(flow.record.get()).is_ok_and(rotates));
+        if let count @ 1.. = rotating.count() {
+            note(&format!(
+                "the export has the refresh tokens of {}, which become invalid at the next refresh; to move a \
+                 flow to another cluster, suspend it before the export",
+                show::count(count, "running flow")
+            ));
+        }
         let Some(file) = self.file.as_deref().filter(|file| *file != Path::new("-")) else {
             let mut out = io::stdout().lock();
             // Treat a closed pipe as an error here, although other commands ignore it, because a partly written export

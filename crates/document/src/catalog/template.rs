@@ -7,7 +7,8 @@ use super::TemplatePiece;
 use crate::flow::spec::{Codec, HasSecrets, Sealed, Secret, Sink, Source, Value};
 
 /// The paths within a parameter that can hold a secret. Sources and sinks list their own.
-const PARAM_SECRETS: [&[&str]; 4] = [&[], &["oauth2", "client_id"], &["oauth2", "client_secret"], &["hmac", "key"]];
+const PARAM_SECRETS: [&[&str]; 5] =
+    [&[], &["oauth2", "client_id"], &["oauth2", "client_secret"], &["oauth2", "refresh_token"], &["hmac", "key"]];
 
 /// A template, or a part of one. Keys keep their order, because it determines the order of a table's columns.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Requests an access token with the OAuth 2.0 client credentials grant (RFC 6749, section 4.4).
+//! Requests an access token from an OAuth 2.0 endpoint (RFC 6749).
 
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use tenure_system::percent;
 use super::{
     assertion::{self, ASSERTION_TYPE},
     cache::{IssuedToken, TokenError, TokenKey},
+    rotation::RefreshToken,
 };
 use crate::{
     error_response::HttpErrorResponse,
@@ -78,8 +79,17 @@ impl ClientCredentials {
 
     /// Returns the credentials of a flow's login, given the values of its ID and its secret.
     pub fn of_login(login: &OAuth2Login, client_id: String, client_secret: String) -> ClientCredentials {
-        let OAuth2Login { url, scope, audience, client_auth, key_id, client_id: _, client_secret: _, tls_ca: _ } =
-            login.clone();
+        let OAuth2Login {
+            url,
+            scope,
+            audience,
+            client_auth,
+            key_id,
+            client_id: _,
+            client_secret: _,
+            refresh_token: _,
+            tls_ca: _,
+        } = login.clone();
         ClientCredentials { url, client_id, client_secret, scope, audience, client_auth, key_id }
     }
 }
@@ -91,8 +101,16 @@ pub struct TokenRequest {
     route: Route,
     timeout: Duration,
     has_detailed_errors: bool,
+    refresh_token: Option<RefreshToken>,
     /// Identifies the token in the cache.
     pub(super) key: TokenKey,
+}
+
+/// What a client presents for an access token, besides its own credentials.
+#[derive(Clone, Copy)]
+pub(super) enum Grant<'g> {
+    ClientCredentials,
+    Refresh(&'g str),
 }
 
 impl TokenRequest {
@@ -110,7 +128,7 @@ impl TokenRequest {
         let client = json!([client_id, client_secret, client_auth, key_id]);
         let identity = json!([url, client, scope, audience, networks, ca, certificate, key, proxy]);
         let key = key_of(identity.to_string().as_bytes());
-        TokenRequest { credentials, route, timeout, has_detailed_errors: false, key }
+        TokenRequest { credentials, route, timeout, has_detailed_errors: false, refresh_token: None, key }
     }
 
     /// Makes errors quote the endpoint's description, and suggest changes to a flow's login. **Such an error may contain
@@ -121,21 +139,37 @@ impl TokenRequest {
         TokenRequest { has_detailed_errors: true, key: key_of(&self.key), ..self }
     }
 
-    pub(super) async fn send(&self, client: &HttpClient) -> Result<IssuedToken, TokenError> {
-        let timeout = self.timeout;
-        let late = |_| Err(self.failed(Code::SourceUnreachable, &format!("no complete response within {timeout:?}")));
-        let exchange = Box::pin(self.exchange(client));
-        let (head, body) = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(late)?;
-        let body = serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body)).unwrap_or(Value::Null);
-        // Some endpoints report errors with the status 200.
-        if !head.status.is_success() || body["error"].is_string() && body["access_token"].is_null() {
-            return Err(self.rejection(&head, &body));
-        }
-        issued_token(&body).map_err(|why| self.failed(Code::SourceFailed, why))
+    /// Makes the request use a refresh token. Its access token is not shared with other flows.
+    #[must_use]
+    pub fn with_refresh_token(self, token: RefreshToken) -> TokenRequest {
+        let key = key_of(json!([self.key, token.flow, token.param, token.first]).to_string().as_bytes());
+        TokenRequest { refresh_token: Some(token), key, ..self }
     }
 
-    async fn exchange(&self, client: &HttpClient) -> Result<(Parts, Vec<u8>), TokenError> {
-        let request = self.http_request().map_err(|why| self.failed(Code::SourceFailed, &why))?;
+    pub(super) async fn send(&self, client: &HttpClient) -> Result<IssuedToken, TokenError> {
+        if let Some(token) = &self.refresh_token {
+            return Box::pin(token.rotate(self, client)).await;
+        }
+        let (head, body) = self.respond(client, Grant::ClientCredentials, self.timeout).await?;
+        self.rejection(&head, &body)
+            .map_or_else(|| issued_token(&body).map_err(|why| self.failed(Code::SourceFailed, why)), Err)
+    }
+
+    /// Returns the endpoint's response, whatever its status.
+    pub(super) async fn respond(
+        &self,
+        client: &HttpClient,
+        grant: Grant<'_>,
+        timeout: Duration,
+    ) -> Result<(Parts, Value), TokenError> {
+        let late = |_| Err(self.failed(Code::SourceUnreachable, &format!("no complete response within {timeout:?}")));
+        let exchange = Box::pin(self.exchange(client, grant));
+        let (head, body) = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(late)?;
+        Ok((head, serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body)).unwrap_or(Value::Null)))
+    }
+
+    async fn exchange(&self, client: &HttpClient, grant: Grant<'_>) -> Result<(Parts, Vec<u8>), TokenError> {
+        let request = self.http_request(grant).map_err(|why| self.failed(Code::SourceFailed, &why))?;
         let response = client.pool(self.route.clone()).send(request, None).await.map_err(|reason| {
             // `source_closed` would mean that the feed itself has ended.
             let code = if reason.code == Code::SourceClosed { Code::SourceFailed } else { reason.code };
@@ -156,7 +190,7 @@ impl TokenRequest {
         Ok((head, received))
     }
 
-    fn http_request(&self) -> Result<Request<RequestBody>, String> {
+    fn http_request(&self, grant: Grant<'_>) -> Result<Request<RequestBody>, String> {
         let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth, key_id } =
             &self.credentials;
         // The next request is usually minutes away, so the connection is not worth keeping.
@@ -166,7 +200,10 @@ impl TokenRequest {
             .header(ACCEPT_ENCODING, "identity")
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         let signed;
-        let mut form = vec![("grant_type", "client_credentials")];
+        let mut form = match grant {
+            Grant::ClientCredentials => vec![("grant_type", "client_credentials")],
+            Grant::Refresh(token) => vec![("grant_type", "refresh_token"), ("refresh_token", token)],
+        };
         match client_auth {
             ClientAuth::Basic => request = request.header(AUTHORIZATION, format!("Basic {}", self.basic_credentials())),
             ClientAuth::Body => form.extend([("client_id", &**client_id), ("client_secret", &**client_secret)]),
@@ -191,9 +228,13 @@ impl TokenRequest {
         BASE64_STANDARD.encode(format!("{id}:{secret}"))
     }
 
-    /// Describes an error response (RFC 6749, section 5.2). Nothing else in the body is quoted, because it might be a
-    /// token.
-    fn rejection(&self, head: &Parts, body: &Value) -> TokenError {
+    /// Describes a response if it is an error (RFC 6749, section 5.2). Nothing else in the body is quoted, because it
+    /// might be a token.
+    pub(super) fn rejection(&self, head: &Parts, body: &Value) -> Option<TokenError> {
+        // Some endpoints report errors with the status 200.
+        if head.status.is_success() && !(body["error"].is_string() && body["access_token"].is_null()) {
+            return None;
+        }
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let response = HttpErrorResponse {
             status: head.status.as_u16(),
@@ -209,7 +250,7 @@ impl TokenRequest {
             },
         };
         let error = self.failed(Code::SourceFailed, &format!("the endpoint responded with {outcome}"));
-        TokenError { retry_after: response.wait().unwrap_or_default(), ..error }
+        Some(TokenError { retry_after: response.wait().unwrap_or_default(), ..error })
     }
 
     /// Whether `text` looks like an error code of RFC 6749, rather than like text that may repeat the request.
@@ -236,7 +277,7 @@ impl TokenRequest {
         why
     }
 
-    fn failed(&self, code: Code, why: &str) -> TokenError {
+    pub(super) fn failed(&self, code: Code, why: &str) -> TokenError {
         let detail = format!("cannot get an OAuth2 token from {}: {why}", shown(&self.credentials.url));
         TokenError { reason: Reason::new(code, detail), retry_after: Duration::ZERO }
     }

@@ -61,7 +61,7 @@ pub fn core_revision(revision: Revision) -> id::Revision {
 }
 
 /// Returns a guard that holds while the key is still at revision `seen`, or still absent if `seen` is `None`.
-fn as_seen(key: Key, seen: Option<id::Revision>) -> Guard {
+pub(crate) fn as_seen(key: Key, seen: Option<id::Revision>) -> Guard {
     match seen {
         None => Guard::Absent(key),
         Some(at) => Guard::Unchanged(key, store_revision(at)),

@@ -38,6 +38,7 @@ pub mod preview;
 pub mod processors;
 pub mod watchdog;
 pub mod tokio_world;
+pub mod refresh_tokens;
 pub mod renewals;
 pub mod reporter;
 pub mod servers;

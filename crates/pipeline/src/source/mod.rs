@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use tenure_codec::{conversion::Converter, record::Position};
 use tenure_document::flow::{Reason, Spec, reason::Code, spec::Document};
 use tenure_net::download::Download;
+pub use tenure_net::oauth2::{ROTATION_TIMEOUT, RefreshTokenStore, RotationOutcome, TokenRotation};
 use tenure_system::keyring::KeySource;
 
 pub use self::{

@@ -49,6 +49,7 @@ mod metrics;
 mod power_loss;
 mod preview;
 mod quorum_loss;
+mod refresh_tokens;
 mod rejected_records;
 mod released;
 mod repeats;

@@ -10,14 +10,15 @@ use super::{Document, Param, ProblemList, RowField, Secret, Text, is_default, pl
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum LoginParam {
-    /// An OAuth 2.0 access token, obtained with the client credentials grant.
+    /// An OAuth 2.0 access token, obtained with the client's credentials or a refresh token.
     Oauth2(Box<OAuth2Login>),
     /// The HMAC-SHA256 signature of a message.
     Hmac(Box<HmacLogin>),
 }
 
-/// An OAuth 2.0 access token, obtained with the client credentials grant (RFC 6749, section 4.4). On each node, flows
-/// with the same settings share one token. It is renewed shortly before it expires, or when the upstream responds with
+/// An OAuth 2.0 access token, obtained with the client credentials grant (RFC 6749, section 4.4) or a refresh token.
+/// On each node, flows with the same client credentials share one token.
+/// It is renewed shortly before it expires, or when the upstream responds with
 /// 401. The source's `proxy` and `reach` settings also apply to the token request.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -29,6 +30,11 @@ pub struct OAuth2Login {
     /// The client's secret, for example `{ env: CLIENT_SECRET }`. With `client_auth: private_key_jwt`, this is the
     /// client's private key in PEM.
     pub client_secret: Secret,
+    /// The first refresh token, for example `{ value: TOKEN }`. The flow seals each later one in the cluster's store, and
+    /// uses that until this value changes. No other flow or program may use the same token. Default: the client
+    /// credentials grant is used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refresh_token: Option<Secret>,
     /// The scopes to request, separated by spaces. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
@@ -94,7 +100,9 @@ impl LoginParam {
             ["oauth2", "client_id" | "scope" | "audience" | "key_id"] | ["oauth2", "client_id", "text"] => {
                 Some(RowField::TEXT)
             }
-            ["oauth2", "client_id" | "client_secret", "value"] | ["hmac", "key", "value"] => Some(RowField::Secret),
+            ["oauth2", "client_id" | "client_secret" | "refresh_token", "value"] | ["hmac", "key", "value"] => {
+                Some(RowField::Secret)
+            }
             ["hmac", "message"] => Some(RowField::ThroughParam),
             _ => None,
         }
@@ -128,6 +136,7 @@ impl OAuth2Login {
     pub(super) fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.client_id.visit_secret("client_id", visit);
         visit("client_secret", &mut self.client_secret);
+        self.refresh_token.iter_mut().for_each(|token| visit("refresh_token", token));
     }
 
     pub(super) fn check(&self, document: &Document, path: &str, problems: &mut ProblemList) {
@@ -151,6 +160,10 @@ impl OAuth2Login {
         }
         if self.client_id.plain().is_some_and(str::is_empty) {
             problems.add(format!("{path}.client_id"), "is empty; write the ID that the provider issued");
+        }
+        if self.refresh_token.is_some() && document.continuity.is_some() {
+            let message = "cannot be combined with `continuity`, because only the flow's holder may use the token";
+            problems.add(format!("{path}.refresh_token"), message);
         }
         if self.key_id.is_some() && self.client_auth != ClientAuth::PrivateKeyJwt {
             problems.add(format!("{path}.key_id"), "requires `client_auth: private_key_jwt`");

@@ -121,11 +121,15 @@ impl fmt::Display for PartitionShare {
 impl KafkaSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "kafka",
-        added: &[("source.kafka.registry with codec.ndjson.decode.protobuf", Release(0, 5, 0))],
+        added: &[
+            ("source.kafka.registry with codec.ndjson.decode.protobuf", Release(0, 5, 0)),
+            ("source.kafka.sasl.oauth2.refresh_token", Release(0, 5, 0)),
+        ],
         secret_fields: &[
             "registry.password",
             "sasl.oauth2.client_id",
             "sasl.oauth2.client_secret",
+            "sasl.oauth2.refresh_token",
             "sasl.password",
             "sasl.token",
         ],

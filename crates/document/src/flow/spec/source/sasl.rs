@@ -83,6 +83,10 @@ impl KafkaSasl {
             problems.add(format!("{PATH}.mechanism"), "requires `tls: true`");
         }
         self.user.iter().for_each(|user| check_name(&format!("{PATH}.user"), user, problems));
+        if self.oauth2.as_ref().is_some_and(|login| login.refresh_token.is_some()) {
+            problems
+                .add(format!("{PATH}.oauth2.refresh_token"), "is not supported for SASL; use the client's credentials");
+        }
         self.oauth2.iter().for_each(|login| login.check(document, &format!("{PATH}.oauth2"), problems));
         for (name, value) in &self.extensions {
             let path = format!("{PATH}.extensions.{name}");
