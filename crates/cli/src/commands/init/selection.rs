@@ -100,7 +100,10 @@ pub(super) fn select(batches: &mut [Vec<&RawValue>], is_partial: bool) -> Option
     let commonest = commonest_fields(later, later_half(later).len().max(MIN_RECENT_BATCHES))?;
     // Counts cannot distinguish snapshots before a few updates from records before a few status messages.
     let has_stopped = !is_similar(&commonest_fields(later, later.len())?, &commonest);
-    let has_changed = has_stopped || ends_with_new_shape(&data, &commonest);
+    // The latest few batches of a large sample may be snapshots, although the later half has only updates.
+    let half = later_half(&data);
+    let is_disputed = !is_similar(&commonest_fields(half, half.len())?, &commonest);
+    let has_changed = has_stopped || is_disputed || ends_with_new_shape(&data, &commonest);
     // A message with exactly the fields of a record is one, even if its type is a word such as `connected`.
     let is_chosen =
         |it: &&Message<'_>| it.fields() == commonest || !it.is_control && is_similar(&it.fields(), &commonest);
@@ -174,6 +177,14 @@ fn is_similar<T: Ord>(one: &BTreeSet<T>, other: &BTreeSet<T>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_choice_is_uncertain_if_the_last_five_batches_and_the_later_half_disagree() {
+        let [snapshot, update] = [r#"{"type":"snapshot","bid":1,"ask":2}"#, r#"{"type":"update","change":1,"at":2}"#]
+            .map(|json| serde_json::from_str::<&RawValue>(json).unwrap());
+        let mut batches = [vec![update], vec![snapshot; 50], vec![update], vec![update], vec![update]];
+        assert!(select(&mut batches, true).unwrap().is_uncertain);
+    }
 
     /// Takes each message with its number of repeats. Returns the conditions, and the number of selected messages.
     fn selected(messages: &[(&str, usize)]) -> Option<(String, usize)> {
