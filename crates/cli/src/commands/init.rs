@@ -3,7 +3,10 @@
 mod columns;
 mod delimited;
 mod document;
+mod key;
+mod listing;
 mod origin;
+mod paging;
 mod rehearsal;
 mod sample;
 mod selection;
@@ -18,7 +21,7 @@ use indicatif::ProgressBar;
 use tenure_document::{flow::spec::Span, id::FlowId};
 use tenure_node::documents::LoadedDocuments;
 
-use self::{delimited::Delimited, origin::Origin, sample::Sample, shape::Shape};
+use self::{delimited::Delimited, document::Polling, origin::Origin, sample::Sample, shape::Shape};
 use super::{
     failure::{Failure, note},
     format::Format,
@@ -76,8 +79,10 @@ impl Init {
         let sample = sample?;
 
         let delimited = Delimited::of(&sample.messages);
-        let shape = Shape::of(&sample, delimited.as_ref()).map_err(sample::failed)?;
-        let text = document::yaml(&id, &origin, &sample, &shape);
+        let mut shape = Shape::of(&sample, delimited.as_ref()).map_err(sample::failed)?;
+        let polling = Polling::of(&sample, &shape, paging::detect(&origin, &sample, &shape).await);
+        shape.position.take_if(|_| polling.replaces_position(&origin));
+        let text = document::yaml(&id, &origin, &sample, &shape, &polling);
         let mut read = LoadedDocuments::from_text("the generated document", &text);
         let Some(flow) = read.flows.pop() else { return Err(Failure::Documents(read.errors)) };
         let unstored = rehearsal::rehearse(&flow.spec, &sample).map_err(Failure::failed)?;
@@ -86,6 +91,7 @@ impl Init {
             Format::Json | Format::Ndjson => show::json(format, flow.spec.document())?,
         }
         unstored.into_iter().chain(document::order_advice(&origin, &sample, &shape)).for_each(|text| note(&text));
+        polling.notes(&origin, &sample, &shape).iter().for_each(|text| note(text));
         if shape.is_uncertain {
             note(UNCERTAIN_SHAPE);
         }

@@ -13,7 +13,10 @@ pub(super) const RAW_COLUMN: &str = "raw";
 /// The names of PostgreSQL's system columns.
 const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"];
 /// The words in the names of fields that may hold a Unix time. A word that contains `time` is one of them too.
-const TIME_WORDS: [&str; 11] = ["ts", "t", "e", "at", "date", "tms", "ttms", "epoch", "created", "updated", "when"];
+const TIME_WORDS: [&str; 13] =
+    ["dt", "reported", "ts", "t", "e", "at", "date", "tms", "ttms", "epoch", "created", "updated", "when"];
+/// The last words of the names of fields that are always integers.
+const INTEGER_WORDS: [&str; 8] = ["id", "seq", "sequence", "seqno", "offset", "lsn", "n", "number"];
 /// The years 2001 to 2099, in seconds since 1970.
 const RECENT_SECONDS: Range<f64> = 978_307_200.0..4_102_444_800.0;
 
@@ -59,6 +62,15 @@ pub(super) fn sql_type(values: &[&str]) -> &'static str {
     values.iter().map(|json| type_of(json)).reduce(widest).unwrap_or("text")
 }
 
+/// Like [`sql_type`], but integers are `numeric` unless they are IDs or counters, because `21` may be followed by `21.4`.
+pub(super) fn column_type(pointer: &str, values: &[&str]) -> &'static str {
+    let is_counter = || sql_name(pointer).rsplit('_').next().is_some_and(|word| INTEGER_WORDS.contains(&word));
+    match sql_type(values) {
+        "bigint" if !is_counter() => "numeric",
+        other => other,
+    }
+}
+
 /// Returns the unit of a field that holds Unix times. The name matters because an ID can be in the same range.
 pub(super) fn epoch_unit(pointer: &str, values: &[&str]) -> Option<EpochUnit> {
     let name = sql_name(pointer.rsplit('/').next()?);
@@ -87,7 +99,10 @@ fn type_of_string(text: &str) -> &'static str {
         text.len() >= pattern.len() && pattern.bytes().zip(text.bytes()).all(matches)
     };
     let candidate = match text.len() {
-        _ if starts_like("0000-00-00T00:00") || starts_like("0000-00-00 00:00") => "timestamptz",
+        _ if starts_like("0000-00-00T00:00") || starts_like("0000-00-00 00:00") => {
+            // A time without an offset may be a local one.
+            if text[16..].contains(['Z', 'z', '+', '-', 'U']) { "timestamptz" } else { "timestamp" }
+        }
         10 if starts_like("0000-00-00") => "date",
         36 => "uuid",
         _ => "text",

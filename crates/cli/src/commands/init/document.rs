@@ -1,11 +1,13 @@
 //! Writes the flow document as YAML with comments. All text from the user or the upstream goes through [`scalar`] or
 //! [`quoted`], so that it cannot change the document's structure.
 
-use tenure_document::id::FlowId;
+use tenure_document::{flow::spec::NextPage, id::FlowId};
 
 use super::{
-    columns::{RAW_COLUMN, epoch_unit, sql_name, sql_type, unique_names},
+    columns::{RAW_COLUMN, column_type, epoch_unit, sql_name, unique_names},
+    key::likely_key,
     origin::{Origin, Protocol, variable},
+    paging::{PAGE, Paging, with_parameter, without_parameter},
     sample::Sample,
     shape::{Field, LikelyPosition, Notation, Shape},
 };
@@ -18,7 +20,51 @@ const MAX_EXAMPLE_CHARS: usize = 40;
 /// Words that a YAML parser may read as something other than a string.
 const KEYWORDS: [&str; 12] = ["null", "true", "false", "yes", "no", "on", "off", "y", "n", "inf", "infinity", "nan"];
 
-pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> String {
+/// What is known about a polled API.
+#[derive(Default)]
+pub(super) struct Polling {
+    /// The pointers of the fields that identify a record.
+    pub(super) key: Vec<String>,
+    pub(super) paging: Option<Paging>,
+}
+
+impl Polling {
+    pub(super) fn of(sample: &Sample, shape: &Shape<'_>, paging: Option<Paging>) -> Polling {
+        let is_list = shape.each.is_some() || shape.records > 1;
+        let fields = &shape.fields[..shape.fields.len().min(MAX_COLUMNS)];
+        Polling { key: if sample.is_polled { likely_key(fields, shape.records, is_list) } else { Vec::new() }, paging }
+    }
+
+    fn reads_pages(&self) -> bool {
+        matches!(self.paging, Some(Paging::Next(..) | Paging::Numbered { .. } | Paging::Cursor { .. }))
+    }
+
+    /// True if a position from the records would have no use.
+    pub(super) fn replaces_position(&self, origin: &Origin) -> bool {
+        self.reads_pages() || !self.key.is_empty() && !origin.has_position_placeholder()
+    }
+
+    /// Returns the notes about what the document does not store, or stores repeatedly.
+    pub(super) fn notes(&self, origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let Some(Paging::Unknown(sign)) = &self.paging {
+            let sign = show::printable(&sample.masks.text(sign));
+            let settings = if sample.is_xml { "`has_more`" } else { "`next` or `has_more`" };
+            notes
+                .push(format!("{sign} indicates further pages, but the document reads only the first; set {settings}"));
+        }
+        if sample.is_polled && self.key.is_empty() && shape.position.is_none() && !origin.has_position_placeholder() {
+            notes.push("no field identifies a record, so each poll stores all records again; set the sink's `key` if you know one".to_owned());
+        }
+        if !shape.unstored.is_empty() {
+            let pointers = Vec::from_iter(shape.unstored.iter().map(|at| scalar(at))).join(", ");
+            notes.push(format!("these fields are outside of the records, and are not stored: {pointers}; to store one, add a column whose pointer starts with ^"));
+        }
+        notes
+    }
+}
+
+pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<'_>, polling: &Polling) -> String {
     let mut lines = vec![
         format!(
             "# Generated from a sample of {}. Review the types and the position,",
@@ -32,9 +78,9 @@ pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<
         lines.push("params:".to_owned());
         lines.extend(origin.secrets.keys().map(|name| format!("  {}: {{ env: {} }}", scalar(name), variable(name))));
     }
-    lines.extend(source(origin, sample, shape));
-    lines.extend(codec(origin, sample, shape));
-    lines.extend(sink(id, sample, shape));
+    lines.extend(source(origin, sample, shape, polling));
+    lines.extend(codec(origin, sample, shape, polling));
+    lines.extend(sink(id, sample, shape, &polling.key));
     if is_live_stream(origin, sample, shape) {
         let advice = [
             "# If the feed cannot resume, a second connection keeps it complete during deployments. That needs",
@@ -48,7 +94,7 @@ pub(super) fn yaml(id: &FlowId, origin: &Origin, sample: &Sample, shape: &Shape<
     lines.join("\n")
 }
 
-fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>, polling: &Polling) -> Vec<String> {
     let mut lines = Vec::new();
     let sends_position = origin.has_position_placeholder();
     if shape.position.as_ref().is_some_and(|position| !sends_position && !is_event_id(position, sample, shape)) {
@@ -63,7 +109,15 @@ fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
         });
     }
     let key = if let Protocol::Tcp { .. } = origin.protocol { "address" } else { "url" };
-    lines.push(format!("{key}: {}", quoted(&origin.address)));
+    let address = match &polling.paging {
+        Some(Paging::Cursor { parameter, .. }) => {
+            let (address, separator) = without_parameter(&origin.address, parameter);
+            format!("{address}{{position?{separator}{parameter}=$}}")
+        }
+        Some(Paging::Numbered { first }) => with_parameter(&origin.address, PAGE, &first.to_string()),
+        _ => origin.address.clone(),
+    };
+    lines.push(format!("{key}: {}", quoted(&address)));
     if origin.protocol == (Protocol::Tcp { tls: true }) {
         lines.push("tls: true".to_owned());
     }
@@ -85,9 +139,40 @@ fn source(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
             "# The response ends, so the URL is polled. To read it only once, remove `every`, and add".to_owned(),
         );
         lines.push("# `finite: true` to the source.".to_owned());
-        lines.push("every: 30s".to_owned());
+        lines.push(format!("every: {}", if polling.reads_pages() { "5m" } else { "30s" }));
     }
+    lines.extend(polling.paging.iter().flat_map(paging));
     section("source", origin.kind(), lines)
+}
+
+fn paging(paging: &Paging) -> Vec<String> {
+    let setting = match paging {
+        Paging::Next(NextPage::Link(link), _) => format!("next: {}", scalar(link)),
+        Paging::Next(NextPage::Listed(link), _) => {
+            let conditions = serde_json::json!(link.conditions);
+            format!("next: {{ in: {}, where: {conditions}, at: {} }}", scalar(&link.array), scalar(&link.at))
+        }
+        Paging::Next(NextPage::Counted(counter), _) => {
+            format!("next: {{ parameter: {}, counts: records }}", scalar(&counter.parameter))
+        }
+        Paging::Numbered { .. } => format!("next: {{ parameter: {PAGE}, counts: pages }}"),
+        Paging::Cursor { has_more, is_flag, .. } => {
+            format!("has_more: {{ at: {}{} }}", scalar(has_more), if *is_flag { ", is: true" } else { "" })
+        }
+        Paging::Unknown(_) => {
+            return vec!["# The response has further pages. To read them, set `next` or `has_more`.".to_owned()];
+        }
+    };
+    let mut lines = vec![setting];
+    if let Paging::Next(_, Some(delta)) = paging {
+        lines.push(format!("next_poll: {}", scalar(delta)));
+    } else {
+        lines.push(
+            "# Each poll reads all pages. If new records are only ever added to the last page, remove this.".to_owned(),
+        );
+    }
+    lines.push("rescan: true".to_owned());
+    lines
 }
 
 /// True if the document keeps a connection open, and does not resume from a position.
@@ -122,12 +207,13 @@ pub(super) fn order_advice(origin: &Origin, sample: &Sample, shape: &Shape<'_>) 
     ))
 }
 
-fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>, polling: &Polling) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(charset) = sample.charset {
         lines.push("# The feed is not in UTF-8. Check the special characters, because this is a guess.".to_owned());
         lines.push(format!("charset: {}", charset.name()));
     }
+    lines.extend(sample.converter.as_ref().map(|_| "decode: xml".to_owned()));
     let kind = match shape.notation {
         Notation::Json => "ndjson",
         Notation::Csv(csv) => {
@@ -155,6 +241,16 @@ fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
         lines.push("# Each element of this array is a record.".to_owned());
         lines.push(format!("each: {}", scalar(each)));
     }
+    if let Some(Paging::Cursor { position, .. }) = &polling.paging {
+        lines.push(format!("position: {}", scalar(position)));
+    }
+    if polling.replaces_position(origin) {
+        return if lines.is_empty() {
+            vec![format!("codec: {{ {kind}: {{}} }}")]
+        } else {
+            section("codec", kind, lines)
+        };
+    }
     let Some(position) = &shape.position else {
         let advice = [
             "# No field looks like a position. Without one, a reconnect or a poll can lose or repeat records.",
@@ -181,7 +277,7 @@ fn codec(origin: &Origin, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     section("codec", kind, lines)
 }
 
-fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
+fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>, key: &[String]) -> Vec<String> {
     let mut table = sql_name(id.as_str());
     if table.starts_with("tenure_") || table.starts_with("sqlite_") {
         table.insert_str(0, "feed_");
@@ -195,27 +291,50 @@ fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     let fields = &shape.fields[..shape.fields.len().min(MAX_COLUMNS)];
     // The fields of an event's data are the interesting ones, so their names get no prefix.
     let prefix = if sample.is_event_stream && shape.each.is_none() { "/data/" } else { "" };
-    let names = unique_names(fields.iter().map(|field| field.pointer.strip_prefix(prefix).unwrap_or(&field.pointer)));
+    let name_of = |field: &Field<'_>| match field.pointer.strip_prefix(prefix).unwrap_or(&field.pointer) {
+        "" => shape.each.clone().unwrap_or_default(),
+        pointer => pointer.trim_end_matches("/{index}").to_owned(),
+    };
+    let names = Vec::from_iter(fields.iter().map(name_of));
+    let names = unique_names(names.iter().map(String::as_str));
     for (name, field) in names.iter().zip(fields) {
-        let kind = match epoch_unit(&field.pointer, &field.values) {
+        let kind = match epoch_unit(&name_of(field), &field.values) {
             Some(unit) => format!("epoch: {}", unit.key()),
-            None => format!("type: {}", sql_type(&field.values)),
+            None => format!("type: {}", column_type(&field.pointer, &field.values)),
         };
+        if kind == "type: timestamp" {
+            lines.push(
+                "  # This time has no offset. To convert it, replace `type` with a `time_zone`, such as UTC."
+                    .to_owned(),
+            );
+        }
         let (name, at) = (scalar(name), scalar(&field.pointer));
         lines.push(format!("  {name}: {{ at: {at}, {kind} }}{}", example(field, sample)));
     }
     if shape.fields.len() > fields.len() {
         lines.push(format!("  # {} more fields have no column.", shape.fields.len() - fields.len()));
     }
+    if sample.is_polled && key.is_empty() && names.iter().all(|name| name != "received_at") {
+        lines.push("  received_at: { meta: received_at }".to_owned());
+    }
     let (name, what) = if let Notation::Lines = shape.notation { ("line", "line") } else { (RAW_COLUMN, "record") };
-    lines.push(format!("  {name}: \"\"  # the entire {what}"));
+    if !shape.has_parallel_arrays {
+        lines.push(format!("  {name}: \"\"  # the entire {what}"));
+    }
+    if !key.is_empty() {
+        let name = |pointer: &String| Some(scalar(&names[fields.iter().position(|field| field.pointer == *pointer)?]));
+        lines.push("# This key is a guess from the sample. Check that it identifies a record, because a".to_owned());
+        lines.push("# later record with the same key replaces the row.".to_owned());
+        lines.push(format!("key: [{}]", Vec::from_iter(key.iter().filter_map(name)).join(", ")));
+        lines.push("on_conflict: update".to_owned());
+    }
     section("sink", "sqlite", lines)
 }
 
 /// Returns a comment with a sampled value, unless the field's name suggests a credential.
 fn example(field: &Field<'_>, sample: &Sample) -> String {
     let Some(json) = field.values.first().filter(|_| !is_sensitive(&field.pointer)) else { return String::new() };
-    let text = serde_json::from_str::<String>(json).unwrap_or_else(|_| (*json).to_owned());
+    let text = serde_json::from_str::<String>(json).unwrap_or_else(|_| json.lines().map(str::trim).collect());
     let shown = shortened(&sample.masks.text(&text), MAX_EXAMPLE_CHARS);
     let is_bare = !json.starts_with('"') && shown.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     format!("  # {}", if is_bare { shown } else { quoted(&shown) })

@@ -18,6 +18,7 @@ pub(super) enum Protocol {
     Http,
 }
 
+#[derive(Clone)]
 pub(super) struct Origin {
     pub(super) protocol: Protocol,
     /// `host:port` for TCP, and otherwise the URL with placeholders for its credentials.
@@ -112,6 +113,7 @@ impl Origin {
         &self,
         is_event_stream: bool,
         compression: Option<Compression>,
+        is_xml: bool,
     ) -> Result<Spec, String> {
         let steps: Vec<Value> = self.hello.iter().map(|text| json!({ "send": text })).collect();
         let (address, headers, tls_ca) = (&self.address, &self.headers, &self.tls_ca);
@@ -130,7 +132,7 @@ impl Origin {
             self.secrets.iter().map(|(name, value)| (name.clone(), json!({ "value": value }))).collect();
         let document = json!({
             "id": "sample", "params": params, "source": { self.kind(): source },
-            "codec": { "ndjson": { "each": "" } }, "sink": { "stdout": {} },
+            "codec": { "ndjson": { "each": "", "decode": is_xml.then_some("xml") } }, "sink": { "stdout": {} },
         });
         let document: Document = serde_json::from_value(document).map_err(|error| error.to_string())?;
         document.check().map_err(|problems| problems[0].to_string())

@@ -19,12 +19,18 @@ const MAX_GREETING_LINES: usize = 2;
 /// Explains why the document does not work.
 pub(super) fn rehearse(spec: &Spec, sample: &Sample) -> Result<Option<String>, String> {
     let (mut decoder, mut total, mut error) = (Decoder::new(spec, None), Decoded::default(), None);
-    for message in &sample.messages {
-        let (bytes, mut batch) = (spec.codec.encode(&format!("{message}\n")).unwrap_or_default(), Batch::default());
+    decoder.splitter.convert_with(sample.converter.clone());
+    for (at, message) in sample.messages.iter().enumerate() {
+        let as_text = || spec.codec.encode(&format!("{message}\n")).unwrap_or_default();
+        let (bytes, mut batch): (Vec<u8>, _) =
+            (sample.originals.get(at).cloned().unwrap_or_else(as_text), Batch::default());
         let mut rest = &bytes[..];
         match decoder.message(rest, &mut batch) {
             Some(decoded) => total += decoded,
             None => std::iter::from_fn(|| decoder.next(&mut rest, &mut batch)).for_each(|decoded| total += decoded),
+        }
+        if sample.converter.is_some() {
+            total += decoder.end_record(&mut batch).unwrap_or_default();
         }
         error = batch.rejected.pop().map(|it| shortened(&sample.masks.text(&it.error), 300)).or(error);
     }

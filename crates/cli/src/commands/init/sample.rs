@@ -4,6 +4,7 @@ use std::{future::poll_fn, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
+use tenure_codec::conversion::Converter;
 use tenure_document::flow::{
     Reason,
     spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES, Span},
@@ -49,6 +50,12 @@ pub(super) struct Sample {
     /// The encoding of a feed that is not in UTF-8, and does not declare its encoding.
     pub(super) charset: Option<&'static SourceCharset>,
     pub(super) masks: Masks,
+    /// The status line and the headers of the response, in lower case.
+    pub(super) head: String,
+    /// Present if the feed is XML. It has converted `originals` to `messages`.
+    pub(super) converter: Option<Arc<dyn Converter>>,
+    pub(super) originals: Vec<Vec<u8>>,
+    pub(super) is_xml: bool,
 }
 
 /// The data that has been received.
@@ -95,7 +102,7 @@ impl Sample {
         }
         let mut source = source.map_err(|reason| failed(&reason.detail))?;
 
-        let is_json_body = head.content_type().ends_with("json");
+        let is_json_body = self.is_xml || ["json", "xml"].iter().any(|it| head.content_type().ends_with(it));
         let limit = wanted.unwrap_or(MAX_RECORDS as usize);
         let (mut received, mut end) = (Received::default(), None);
         while end.is_none() && !received.is_enough(limit, is_json_body) {
@@ -117,8 +124,17 @@ impl Sample {
         let is_complete = source.ending().is_complete;
         poll_fn(|cx| source.poll_close(cx)).await;
 
+        let has_documents =
+            origin.protocol == Protocol::WebSocket || origin.protocol == Protocol::Http && !self.is_event_stream;
+        if has_documents
+            && sniff::is_xml(&received.stream, &received.messages)
+            && !std::mem::replace(&mut self.is_xml, true)
+        {
+            return Ok(false);
+        }
         let declared = source.charset();
-        self.charset = sniff::charset(&received.stream, &received.messages).map_err(failed)?;
+        self.charset =
+            if self.is_xml { None } else { sniff::charset(&received.stream, &received.messages).map_err(failed)? };
         let charset = self.charset.map(|guess| declared.unwrap_or(guess));
         self.charset.take_if(|_| declared.is_some());
         if received.bytes > MAX_SAMPLE_BYTES && !received.is_line_based(is_json_body) {
@@ -127,7 +143,16 @@ impl Sample {
         self.is_polled = origin.protocol == Protocol::Http
             && !self.is_event_stream
             && (is_complete || head.header("content-length").is_some());
-        self.messages = received.messages(limit, is_complete, charset);
+        (self.converter, self.head) = (source.converter(), head.0);
+        self.messages = match &self.converter {
+            Some(converter) => {
+                let all = received.messages.iter().chain([&received.stream]);
+                self.originals = all.filter(|bytes| !bytes.is_empty()).take(limit).cloned().collect();
+                let converted = self.originals.iter().map(|bytes| converter.convert(bytes, declared));
+                converted.collect::<Result<_, _>>().map_err(|why| failed(&masks.text(&why)))?
+            }
+            None => received.messages(limit, is_complete, charset),
+        };
         if self.messages.is_empty() {
             let end = end.filter(|_| !is_complete).unwrap_or_else(|| "the response ended".to_owned());
             let start = shortened(&masks.text(&String::from_utf8_lossy(&received.stream)), 200);
@@ -164,7 +189,9 @@ impl Head {
 type Opened = (Result<Box<dyn Source>, Reason>, Head, Masks);
 
 async fn open(origin: &Origin, sample: &Sample) -> Result<Opened, Failure> {
-    let spec = Arc::new(origin.sampling_flow(sample.is_event_stream, sample.compression).map_err(Failure::Usage)?);
+    let spec = Arc::new(
+        origin.sampling_flow(sample.is_event_stream, sample.compression, sample.is_xml).map_err(Failure::Usage)?,
+    );
     let masks = Masks::of(&spec).await.map_err(|reason| Failure::failed(reason.detail))?;
     let head = Arc::new(Mutex::new(String::new()));
     let latest = Arc::clone(&head);

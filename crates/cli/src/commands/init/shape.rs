@@ -1,7 +1,7 @@
 //! Infers the structure of a feed from a sample: where its records are, which fields they have, and which field is
 //! likely to be the position.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use serde_json::value::RawValue;
 use tenure_codec::list::{at_pointer, elements};
@@ -9,13 +9,17 @@ use tenure_codec::list::{at_pointer, elements};
 use super::{
     columns::{sql_name, sql_type},
     delimited::Delimited,
+    listing::{Listing, listing},
     sample::Sample,
     selection::{Condition, Selection, later_half, select},
     values::{is_within, values_of},
 };
 
 /// Maximum number of records that are examined in one message. Older messages are ignored once later ones have as many.
-const MAX_RECORDS: usize = 10_000;
+pub(super) const MAX_RECORDS: usize = 10_000;
+/// The number of messages in which fields around the records are looked for, and the number of those that are named.
+const MAX_LISTED_MESSAGES: usize = 100;
+const MAX_UNSTORED: usize = 100;
 /// Minimum number of values that must be in order before a position counts as increasing.
 const MIN_ORDERED_VALUES: usize = 3;
 /// Names of the members that hold the records in the messages of a stream. Any other array, such as the items of an
@@ -51,6 +55,10 @@ pub(super) struct Shape<'s> {
     /// The fields that most records have, in the order of their first appearance.
     pub(super) fields: Vec<Field<'s>>,
     pub(super) position: Option<LikelyPosition>,
+    /// Whether `each` selects plain values, whose indexes select the other fields.
+    pub(super) has_parallel_arrays: bool,
+    /// The fields around the records that no column has, and that are therefore not stored at all.
+    pub(super) unstored: Vec<String>,
 }
 
 pub(super) struct Field<'s> {
@@ -78,6 +86,8 @@ impl<'s> Shape<'s> {
             records: sample.messages.len(),
             fields: Vec::new(),
             position: None,
+            has_parallel_arrays: false,
+            unstored: Vec::new(),
         };
         let mut messages = parsed(&sample.messages);
         if messages.len() * 2 < sample.messages.len() {
@@ -86,11 +96,17 @@ impl<'s> Shape<'s> {
         }
         let is_document = sample.is_polled && messages.len() == 1;
         match shape.notation {
-            Notation::Json => shape.find_json_records(messages, sample.is_polled, is_document)?,
+            Notation::Json => shape.find_json_records(messages, sample, is_document)?,
             Notation::Csv(_) | Notation::Lines => {
-                (shape.records, shape.fields) = (messages.len(), fields_of(&messages, 0));
-                // CSV has only text, so a value counts as a number if it is written like one.
-                for json in shape.fields.iter_mut().flat_map(|field| &mut field.values) {
+                (shape.records, shape.fields) = (messages.len(), fields_of(&messages, 0))
+            }
+        }
+        if sample.converter.is_some() || matches!(shape.notation, Notation::Csv(_)) {
+            for field in &mut shape.fields {
+                // The pointer to an element gives its text, whether or not the element has attributes.
+                field.pointer.truncate(field.pointer.strip_suffix("/#text").map_or(usize::MAX, str::len));
+                // CSV and XML have only text, so a value counts as a number if it is written like one.
+                for json in &mut field.values {
                     let text = json.trim_matches('"');
                     *json = if text.parse::<serde_json::Number>().is_ok() { text } else { *json };
                 }
@@ -99,6 +115,7 @@ impl<'s> Shape<'s> {
         // A name or a type can contain a credential that the upstream has echoed.
         let is_public = |text: &str| sample.masks.text(text) == text;
         shape.fields.retain(|field| is_public(&field.pointer));
+        shape.unstored.iter_mut().for_each(|pointer| *pointer = sample.masks.text(pointer));
         shape.conditions.retain(|it| is_public(&it.pointer) && it.text.as_deref().is_none_or(is_public));
         let has_event_ids = sample.is_event_stream && shape.each.is_none();
         shape.position = likely_position(&shape.fields, has_event_ids, is_document);
@@ -108,20 +125,29 @@ impl<'s> Shape<'s> {
     fn find_json_records(
         &mut self,
         mut messages: Vec<&'s RawValue>,
-        is_polled: bool,
+        sample: &Sample,
         is_document: bool,
     ) -> Result<(), &'static str> {
+        let is_polled = sample.is_polled;
         // A response that ends has no heartbeats, so all of its records are wanted.
         let select = |batches: &mut [_], is_partial| {
             if is_polled { Ok(Selection::default()) } else { select(batches, is_partial).ok_or(ONLY_CONTROL) }
         };
-        let are_lists = records_pointer(&messages, false).is_some_and(|at| at.is_empty());
+        let are_lists = records_pointer(&messages).is_some_and(|at| at.is_empty());
         if !are_lists {
             let mut batches = Vec::from_iter(messages.iter().map(|message| vec![*message]));
             Selection { conditions: self.conditions, is_uncertain: self.is_uncertain } = select(&mut batches, false)?;
             messages = batches.concat();
         }
-        self.each = records_pointer(&messages, is_document);
+        self.each = match messages.first().filter(|_| is_document).map(|it| listing(it, sample.converter.is_some())) {
+            None => records_pointer(&messages),
+            Some(None) => None,
+            Some(Some(Listing::Elements(at))) => Some(at),
+            Some(Some(Listing::Parallel(arrays))) => {
+                self.use_parallel_arrays(&messages, &arrays);
+                return Ok(());
+            }
+        };
         let Some(each) = self.each.clone() else {
             (self.records, self.fields) = (messages.len(), fields_of(&messages, 0));
             return Ok(());
@@ -139,11 +165,51 @@ impl<'s> Shape<'s> {
         // A few opening snapshots can have more records than all later updates.
         let (records, later) = (batches.concat(), later_half(&batches).iter().map(Vec::len).sum());
         (self.records, self.fields) = (records.len(), fields_of(&records, later));
-        // The message of a stream often names the instrument or the device that its records are about.
-        let around = fields_of(&messages, 0).into_iter().filter(|_| !is_polled && !are_lists);
-        let around = around.filter(|field| field.pointer != each && sql_type(&field.values) != "jsonb");
-        self.fields.extend(around.map(|field| Field { pointer: format!("^{}", field.pointer), ..field }));
+        if !are_lists {
+            // The message of a stream often names the instrument or the device that its records are about.
+            self.add_fields_around(&messages, &[&each], !is_polled);
+        }
         Ok(())
+    }
+
+    fn use_parallel_arrays(&mut self, messages: &[&'s RawValue], arrays: &[(String, Vec<&'s RawValue>)]) {
+        for (at, items) in arrays {
+            let pointer = if self.each.get_or_insert_with(|| at.clone()) == at {
+                String::new()
+            } else {
+                format!("^{at}/{{index}}")
+            };
+            let values = items.iter().map(|item| item.get()).filter(|json| *json != "null").collect();
+            self.fields.push(Field { pointer, values });
+            self.records = items.len();
+        }
+        self.has_parallel_arrays = true;
+        self.add_fields_around(messages, &Vec::from_iter(arrays.iter().map(|(at, _)| at.as_str())), false);
+    }
+
+    /// Handles the fields of the messages besides the `lists`. If `has_columns`, the plain ones get columns.
+    fn add_fields_around(&mut self, messages: &[&'s RawValue], lists: &[&str], has_columns: bool) {
+        let is_listed = |at: &str| lists.iter().any(|list| *list == at || is_within(at, list) || is_within(list, at));
+        for field in fields_of(messages, 0).into_iter().filter(|field| !is_listed(&field.pointer)) {
+            if has_columns && sql_type(&field.values) != "jsonb" {
+                self.fields.push(Field { pointer: format!("^{}", field.pointer), ..field });
+            }
+        }
+        let all = BTreeSet::from_iter(
+            messages.iter().rev().take(MAX_LISTED_MESSAGES).flat_map(|it| values_of(it)).map(|it| it.0),
+        );
+        let has_column = |at: &str| {
+            self.fields
+                .iter()
+                .any(|field| field.pointer.strip_prefix('^').is_some_and(|it| it == at || is_within(it, at)))
+        };
+        let lost = Vec::from_iter(all.into_iter().filter(|at| !is_listed(at) && !has_column(at)));
+        self.unstored = lost
+            .iter()
+            .filter(|at| !lost.iter().any(|parent| is_within(at, parent)))
+            .take(MAX_UNSTORED)
+            .cloned()
+            .collect();
     }
 }
 
@@ -153,7 +219,7 @@ fn parsed(texts: &[String]) -> Vec<&RawValue> {
 }
 
 /// Returns the pointer to the array of records, if at least half of the messages have one at the same place.
-fn records_pointer(messages: &[&RawValue], is_document: bool) -> Option<String> {
+fn records_pointer(messages: &[&RawValue]) -> Option<String> {
     let length = |json: &str| {
         let items = elements(json, MAX_RECORDS)?;
         items.iter().all(|item| item.get().starts_with(['{', '['])).then_some(items.len())
@@ -163,7 +229,7 @@ fn records_pointer(messages: &[&RawValue], is_document: bool) -> Option<String> 
             return Some(String::new());
         }
         let arrays = values_of(message).into_iter().filter_map(|(at, json)| Some((length(json)?, at)));
-        let arrays = arrays.filter(|(length, at)| BATCH_NAMES.contains(&at.as_str()) || is_document && *length > 0);
+        let arrays = arrays.filter(|(_, at)| BATCH_NAMES.contains(&at.as_str()));
         arrays.max_by_key(|(length, _)| *length).map(|(_, at)| at)
     });
     let pointers: Vec<String> = pointers.collect();
@@ -222,7 +288,7 @@ fn likely_position(fields: &[Field<'_>], has_event_ids: bool, is_document: bool)
         let name = sql_name(&field.pointer);
         let word = name.trim_end_matches("_number").trim_end_matches("_num").rsplit('_').next().unwrap_or_default();
         let by_name = POSITION_WORDS.iter().position(|known| *known == word);
-        by_name.or_else(|| (sql_type(&field.values) == "timestamptz").then_some(POSITION_WORDS.len()))
+        by_name.or_else(|| sql_type(&field.values).starts_with("timestamp").then_some(POSITION_WORDS.len()))
     };
     let own = fields.iter().filter(|field| !field.pointer.starts_with('^'));
     let ordered = own.filter(|field| !field.values.is_empty() && is_ordered(field, is_document));
@@ -238,7 +304,7 @@ fn is_ordered(field: &Field<'_>, is_document: bool) -> bool {
     let numbers: Option<Vec<i128>> = field.values.iter().map(|json| json.trim_matches('"').parse().ok()).collect();
     match numbers {
         Some(numbers) => rises(&numbers, is_document),
-        None => sql_type(&field.values) == "timestamptz" && rises(&field.values, is_document),
+        None => sql_type(&field.values).starts_with("timestamp") && rises(&field.values, is_document),
     }
 }
 

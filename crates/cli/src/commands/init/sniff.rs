@@ -6,7 +6,8 @@ use tenure_pipeline::source::SourceCharset;
 
 const BINARY: &str = "its data is binary, and is not compressed with gzip, deflate or zstd; for Protobuf or \
     MessagePack, write a document with `decode` in the ndjson codec";
-const XML: &str = "it sends XML or HTML; for XML, write a document with `decode: xml` in the ndjson codec";
+const XML: &str = "it sends HTML, or a stream of XML; for such a stream, write a document with `decode: xml` and \
+    `framing` in the ndjson codec";
 
 /// Returns the compression that the first bytes of a stream name.
 pub(super) fn stream_compression(start: &[u8]) -> Option<Compression> {
@@ -46,6 +47,13 @@ pub(super) fn charset(stream: &[u8], messages: &[Vec<u8>]) -> Result<Option<&'st
     let invalid = chunks().filter(|chunk| !chunk.invalid().is_empty()).count();
     let valid: usize = chunks().map(|chunk| chunk.valid().chars().filter(|c| !c.is_ascii()).count()).sum();
     Ok(SourceCharset::for_label(b"windows-1252").filter(|_| invalid > valid))
+}
+
+/// True if the data starts like XML, and not like a web page.
+pub(super) fn is_xml(stream: &[u8], messages: &[Vec<u8>]) -> bool {
+    let first = messages.first().map_or(stream, Vec::as_slice);
+    let start = first[..first.len().min(512)].to_ascii_lowercase();
+    is_markup(first) && !start.windows(5).any(|part| part == b"<html" || part == b" html")
 }
 
 fn is_binary(bytes: &[u8]) -> bool {

@@ -31,12 +31,17 @@ pub(super) fn values_of(record: &RawValue) -> Vec<(String, &str)> {
         // The children are slices of the record's text, so their addresses give their order.
         children.sort_by_key(|(_, child)| child.get().as_ptr());
         for (name, child) in children {
-            add(format!("{pointer}/{}", name.replace('~', "~0").replace('/', "~1")), child, depth + 1, all);
+            add(format!("{pointer}/{}", escaped(&name)), child, depth + 1, all);
         }
     }
     let mut all = Vec::new();
     add(String::new(), record, 0, &mut all);
     all
+}
+
+/// Returns a name as a part of a JSON pointer.
+pub(super) fn escaped(name: &str) -> String {
+    name.replace('~', "~0").replace('/', "~1")
 }
 
 /// True if `pointer` leads to a part of the value at `parent`.

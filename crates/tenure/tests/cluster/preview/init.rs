@@ -100,8 +100,8 @@ fn init_replaces_http_credentials_with_environment_variables() {
 
     let (init, report) = init_and_try(&workspace, &[&url, "-H", "X-Api-Key: header-secret"]);
     init.expect(0, &["id: orders", "each: /result/orders", "every: 30s", "set FEED_"]).expect_none_of(&secrets);
-    init.expect(0, &["position: { at: /id }", "each poll stores all records of the response again"]);
-    assert_eq!((&report["position"], &report["counts"]["rows"]), (&json!("1"), &json!(3)));
+    init.expect(0, &["key: [id]", "on_conflict: update"]);
+    assert_eq!(report["counts"]["rows"], 3);
     workspace.run(&["try", "flow.yaml"]).expect(0, &["the next poll is due after the timeout"]);
     workspace.run(&["init", &url]).expect(1, &["403"]).expect_none_of(&secrets);
 }
@@ -187,7 +187,7 @@ fn init_prints_no_document_that_cannot_read_the_sample() {
     let half_json = "{\"a\":1}\nsomething else\n".repeat(10);
     for (data, cause) in [
         ("\n\x03BTC\x10\x07\n".repeat(10), "its data is binary"),
-        ("<trade><price>1</price></trade>\n".repeat(20), "it sends XML"),
+        ("<trade><price>1</price></trade>\n".repeat(20), "a stream of XML"),
         (half_json, "rejects 10 of 20 sampled records: not JSON"),
     ] {
         let run = Workspace::new().run(&["init", &Upstream::sending(data).url("tcp"), "--records", "20"]);
@@ -225,4 +225,60 @@ fn init_prints_no_flow_document_if_the_feed_is_silent_or_the_url_is_invalid() {
     for url in ["me:hunter2@127.0.0.1", "tcp://me:hunter2@127.0.0.1:1", "http://me:hunter2/x@127.0.0.1/"] {
         workspace.run(&["init", url]).expect(2, &["the URL"]).expect_none_of(&["hunter2"]);
     }
+}
+
+/// Runs `tenure init` on an API that responds to each request's path and query with `respond`.
+fn init_polled(respond: impl Fn(&str) -> String + Send + Sync + 'static) -> (Run, Value) {
+    let upstream = Upstream::start(move |mut client| {
+        let body = respond(client.request().split(' ').nth(1).unwrap_or_default());
+        client.respond(
+            &format!("200 OK\r\ncontent-type: application/{}", if body.starts_with('<') { "xml" } else { "json" }),
+            body,
+        );
+    });
+    init_and_try(&Workspace::new(), &[&upstream.url("http")])
+}
+
+#[test]
+fn init_finds_the_key_and_the_paging_parameter_of_a_polled_list() {
+    for (parameter, sign, expected) in [
+        ("starting_after=b", r#""has_more":true"#, "{position??starting_after=$}"),
+        ("pageToken=t", r#""nextPageToken":"t""#, "position: \"^/nextPageToken\""),
+        ("startAt=2", r#""startAt":0,"total":4"#, "next: { parameter: startAt, counts: records }"),
+        ("page=1", r#""page":0,"total":4"#, "?page=0"),
+        ("page=2", r#""page":1,"total":4"#, "?page=1"),
+        ("p=2", r#""next":"/?p=2""#, "next: /next"),
+    ] {
+        let (init, report) = init_polled(move |target| match target.ends_with(parameter) {
+            true => r#"{"data":[{"id":"c","amount":3},{"id":"d","amount":4}]}"#.to_owned(),
+            false => format!(r#"{{"data":[{{"id":"a","amount":1}},{{"id":"b","amount":2}}],"unit":"EUR",{sign}}}"#),
+        });
+        init.expect(0, &[expected, "rescan: true", "key: [id]", "on_conflict: update", "at: /amount, type: numeric"]);
+        init.expect(0, &["are not stored: ", "/unit"]);
+        assert_eq!(report["rows"][2][0], "c", "{parameter}");
+    }
+    let (init, _) = init_polled(|_| r#"{"data":[{"id":1},{"id":2}],"has_more":true}"#.to_owned());
+    init.expect(0, &["the field has_more indicates further pages"]).expect_none_of(&["rescan"]);
+}
+
+#[test]
+fn init_uses_an_array_only_if_it_has_most_of_the_data() {
+    let observation =
+        r#"{"id":7,"dt":1767225600,"weather":[{"id":800}],"main":{"temp":21,"humidity":40},"name":"Berlin"}"#;
+    let (init, _) = init_polled(|_| observation.to_owned());
+    init.expect(0, &["at: /main/temp, type: numeric", "key: [dt]"]).expect_none_of(&["each:"]);
+    let forecast = r#"{"hourly":{"time":["2026-01-01T00:00","2026-01-01T01:00"],"temperature":[21,21.4]}}"#;
+    let (init, report) = init_polled(|_| forecast.to_owned());
+    init.expect(0, &["type: timestamp }", "key: [hourly_time]"]);
+    assert_eq!(report["rows"][1], json!(["2026-01-01T01:00", 21.4]));
+}
+
+#[cfg(feature = "decode")]
+#[test]
+fn init_reads_the_items_of_an_rss_feed() {
+    let item = |id| format!("<item>\n<title>News</title>\n<guid isPermaLink=\"false\">{id}</guid>\n</item>\n");
+    let (init, report) =
+        init_polled(move |_| format!("<rss>\n<channel><title>T</title>{}{}</channel></rss>", item("a"), item("b")));
+    init.expect(0, &["decode: xml", "each: /rss/channel/item", "key: [guid]", "/rss/channel/title"]);
+    assert_eq!(report["counts"]["rows"], 2);
 }
