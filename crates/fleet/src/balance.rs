@@ -121,9 +121,9 @@ impl RowCounter {
 
 /// Counts the rows of an SQLite table with the columns `feed` and `seq`, without modifying the database. A table that
 /// does not exist yet counts as empty. Any other failure returns an error that names the file.
-pub fn count_sqlite(file: &Path, table: &str, produced: &BTreeMap<String, u64>) -> io::Result<RowCounter> {
+pub fn count_sqlite(file: &Path, tables: &[&str], produced: &BTreeMap<String, u64>) -> io::Result<RowCounter> {
     let mut count = RowCounter::of(produced);
-    if file.exists() {
+    for table in tables.iter().filter(|_| file.exists()) {
         rows(file, table, |feed, seq| count.row(feed, seq)).map_err(|error| file_error(file, &error))?;
     }
     Ok(count)
@@ -135,6 +135,13 @@ pub fn rows_sqlite(file: &Path, table: &str) -> Option<u64> {
     let connection = open(file).ok()?;
     let sql = format!("SELECT coalesce(max(rowid), 0) FROM {}", quoted(table));
     connection.query_row(&sql, [], |row| row.get::<_, i64>(0)).ok().map(|rows| rows as u64)
+}
+
+/// Returns the number of gaps that may lack records, and the number of those that are backfilled.
+pub fn gaps_sqlite(file: &Path) -> Option<(u32, u32)> {
+    let sql = "SELECT count(*) FILTER (WHERE records IN ('missing', 'unknown') OR ended_at IS NULL), \
+        count(*) FILTER (WHERE records = 'backfilled') FROM tenure_gaps";
+    open(file).ok()?.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?))).ok()
 }
 
 fn rows(file: &Path, table: &str, mut each: impl FnMut(&str, i64)) -> rusqlite::Result<()> {
@@ -239,18 +246,26 @@ mod tests {
     fn only_committed_rows_are_counted_while_another_connection_writes_to_the_table() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("feeds.db");
-        assert_eq!(count_sqlite(&file, "trades", &produced()).unwrap().balance().lost, 73);
+        assert_eq!(count_sqlite(&file, &["trades"], &produced()).unwrap().balance().lost, 73);
         assert!(!file.exists());
         let writer = Connection::open(&file).unwrap();
         writer.pragma_update(None, "journal_mode", "wal").unwrap();
-        assert_eq!(count_sqlite(&file, "trades", &produced()).unwrap().balance().lost, 73);
+        assert_eq!(count_sqlite(&file, &["trades"], &produced()).unwrap().balance().lost, 73);
         writer.execute_batch("CREATE TABLE trades (feed, seq); BEGIN; INSERT INTO trades VALUES ('f000', 1)").unwrap();
         writer.execute_batch("COMMIT; BEGIN; INSERT INTO trades VALUES ('f000', '2')").unwrap();
         assert_eq!(rows_sqlite(&file, "trades"), Some(1));
-        assert_eq!(count_sqlite(&file, "trades", &produced()).unwrap().balance().stored, 1, "only what is committed");
+        assert_eq!(
+            count_sqlite(&file, &["trades"], &produced()).unwrap().balance().stored,
+            1,
+            "only what is committed"
+        );
         writer.execute_batch("COMMIT").unwrap();
         drop(writer);
-        assert_eq!(count_sqlite(&file, "trades", &produced()).unwrap().balance().stored, 2, "after the writer is gone");
+        assert_eq!(
+            count_sqlite(&file, &["trades"], &produced()).unwrap().balance().stored,
+            2,
+            "after the writer is gone"
+        );
     }
 
     #[test]
@@ -258,7 +273,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("feeds.db");
         std::fs::write(&file, [7; 5000]).unwrap();
-        let error = count_sqlite(&file, "trades", &produced()).unwrap_err();
+        let error = count_sqlite(&file, &["trades"], &produced()).unwrap_err();
         assert!(error.to_string().contains("feeds.db"), "{error}");
     }
 }

@@ -8,6 +8,8 @@ use super::feeds::FeedServer;
 
 /// The table that the flows write to.
 pub const TABLE: &str = "trades";
+/// The table of the flows with `backfill`. Only this one has a unique key, which would hide other flows' duplicates.
+pub const KEYED_TABLE: &str = "live_trades";
 
 /// The transport over which a flow reads its feed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,6 +66,17 @@ pub fn flow(server: &FeedServer, number: usize, way: Way, sink: &Value) -> Value
         document["continuity"] = json!({ "mode": "standby", "settle": "3s" });
     }
     document
+}
+
+/// Makes a flow with an SQLite sink fill its gaps from the history of `server`.
+pub fn add_backfill(document: &mut Value, server: &FeedServer) {
+    let sink = &mut document["sink"]["sqlite"];
+    (sink["table"], sink["key"], sink["on_conflict"]) = (KEYED_TABLE.into(), json!(["feed", "seq"]), "skip".into());
+    document["backfill"] = json!({
+        "http": { "url": format!("http://{}/history/{{feed}}?from={{gap.position}}", server.address()) },
+        "codec": { "ndjson": { "position": "/seq" } },
+        "margin": "1s",
+    });
 }
 
 #[cfg(test)]

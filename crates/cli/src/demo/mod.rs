@@ -21,7 +21,7 @@ pub struct Args {
     pub seconds: Option<u64>,
 
     /// Number of feeds, from 1 to 5000. Half of them use TCP and half WebSocket. Half of each kind cannot resume, and
-    /// have a standby.
+    /// have a standby and a backfill.
     #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u16).range(1..=5_000))]
     pub feeds: u16,
 

@@ -1,4 +1,5 @@
-//! The demo's scenario: start a cluster, apply flows, kill a node, block the database, and check the result.
+//! The demo's scenario: start a cluster, apply flows, kill a node, block the database, disconnect all feeds, and check
+//! the result.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,7 +12,7 @@ use tenure_document::moment::Moment;
 use tenure_fleet::{
     balance::{self, RowCounter},
     client::ClusterInfo,
-    documents::{self, TABLE, Way},
+    documents::{self, KEYED_TABLE, TABLE, Way},
     feeds::{FeedPlan, FeedServer, LIVE_SUBSCRIPTION_DELAY},
     fleet::Fleet,
     lock::WriteLock,
@@ -168,7 +169,13 @@ impl Demo {
     async fn apply(&mut self, server: &FeedServer) -> Result<()> {
         let sink = documents::sqlite(&self.database);
         let ways = [Way::Tcp, Way::WebSocket];
-        let flow = |number: usize| documents::flow(server, number, ways[number % 2], &sink);
+        let flow = |number: usize| {
+            let mut flow = documents::flow(server, number, ways[number % 2], &sink);
+            if server.is_live(number) {
+                documents::add_backfill(&mut flow, server);
+            }
+            flow
+        };
         let flows: Vec<_> = (0..usize::from(self.args.feeds)).map(flow).collect();
         let applied = self.fleet.api(0).apply(&flows).await.into_diagnostic().wrap_err("cannot apply the flows")?;
         if applied.failed > 0 {
@@ -183,8 +190,8 @@ impl Demo {
         Ok(())
     }
 
-    /// Runs the scenario until `--seconds` have passed. The first kill and the first block take place even if the time
-    /// is up before they are over.
+    /// Runs the scenario until `--seconds` have passed. The first fault of each kind takes place even if the time is
+    /// up before it is over.
     async fn inject_faults(&mut self, server: &FeedServer) -> Result<()> {
         let length = self.args.seconds.map(Duration::from_secs);
         self.watch(server, length.map_or(FIRST_KILL_DELAY, |length| length / 5)).await?;
@@ -193,6 +200,7 @@ impl Demo {
             victim => Some(self.kill(server, victim).await?),
         };
         self.block_database(server).await?;
+        self.hang_up(server).await?;
         let remaining = length.map_or(Duration::MAX, |length| length.saturating_sub(self.elapsed()));
         timeout(remaining, self.restart_and_repeat(server, killed)).await.unwrap_or(Ok(()))
     }
@@ -265,6 +273,34 @@ impl Demo {
         }
         let (stored, took) = (number(self.stored()), seconds(released_at.elapsed()));
         self.show.event(&format!("{took} later, {stored} of {} records are stored", number(server.sent())));
+        Ok(())
+    }
+
+    /// Closes all connections of the feed server, and waits until the live feeds have filled their gaps.
+    async fn hang_up(&mut self, server: &FeedServer) -> Result<()> {
+        let (start, lost_at, gaps) = (Instant::now(), server.now(), |demo: &Demo| balance::gaps_sqlite(&demo.database));
+        let filled_before = gaps(self).unwrap_or_default().1;
+        server.hang_up_all();
+        self.show.event("the feed server hung up on everyone, including the standbys");
+        self.wait_for_disconnects(server, lost_at, self.args.feeds.into()).await?;
+        self.wait_until_all_read(server).await?;
+        let filled = loop {
+            self.watch(server, RECOVERY_POLL_INTERVAL).await?;
+            match gaps(self).map(|(open, filled)| (open, filled.saturating_sub(filled_before))) {
+                Some((0, filled)) if filled > 0 || start.elapsed() > STEP_DELAY * 2 => break filled,
+                counts if start.elapsed() > STARTUP_TIMEOUT => {
+                    let (open, filled) = counts.unwrap_or_default();
+                    self.show.event(&format!(
+                        "continuing after {}, although {open} gaps are open",
+                        seconds(start.elapsed())
+                    ));
+                    break filled;
+                }
+                _ => (),
+            }
+        };
+        let took = seconds(start.elapsed());
+        self.show.event(&format!("{took} later, the live feeds have filled {filled} gaps from the server's history"));
         Ok(())
     }
 
@@ -375,7 +411,7 @@ impl Demo {
 
     /// Returns the number of rows in the table, without comparing them with the records that were sent.
     fn stored(&self) -> u64 {
-        balance::rows_sqlite(&self.database, TABLE).unwrap_or(0)
+        [TABLE, KEYED_TABLE].iter().filter_map(|table| balance::rows_sqlite(&self.database, table)).sum()
     }
 
     async fn rows(&mut self) -> Vec<NodeRow> {
@@ -462,7 +498,7 @@ impl Demo {
     }
 
     fn count(&self, server: &FeedServer) -> Result<RowCounter> {
-        balance::count_sqlite(&self.database, TABLE, &server.produced()).into_diagnostic()
+        balance::count_sqlite(&self.database, &[TABLE, KEYED_TABLE], &server.produced()).into_diagnostic()
     }
 }
 

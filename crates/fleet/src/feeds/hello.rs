@@ -30,22 +30,34 @@ pub(super) struct Hello {
     pub(super) frames: Frames,
 }
 
-/// Reads the client's first message (the hello). If the client starts a WebSocket handshake, completes that first.
+/// What a client wants.
+#[derive(Debug)]
+pub(super) enum Opening {
+    Subscription(Hello),
+    /// A page of this feed's records, from this number on.
+    History(String, u64),
+}
+
+/// Reads the client's first message. If the client starts a WebSocket handshake, completes that first.
 /// Fails if the client disconnects or violates the protocol.
-pub(super) async fn receive(read: &OwnedReadHalf, write: &mut OwnedWriteHalf) -> io::Result<Hello> {
+pub(super) async fn receive(read: &OwnedReadHalf, write: &mut OwnedWriteHalf) -> io::Result<Opening> {
     let mut bytes = Vec::new();
     let line_end = read_past(read, &mut bytes, b"\n").await?;
     let line = String::from_utf8_lossy(&bytes[..line_end]).into_owned();
     if let Some((feed, after)) = parse(&line) {
-        return Ok(Hello { feed, after, framing: Framing::Lines, frames: Frames::default() });
+        return Ok(Opening::Subscription(Hello { feed, after, framing: Framing::Lines, frames: Frames::default() }));
     }
     if !line.starts_with("GET ") {
         return Err(invalid_hello(&line));
     }
     let body = read_past(read, &mut bytes, b"\r\n\r\n").await?;
+    let page = line.strip_prefix("GET /history/").and_then(|rest| rest.split(' ').next()?.split_once("?from="));
+    if let Some((feed, from)) = page {
+        return Ok(Opening::History(feed.to_owned(), from.parse().map_err(|_| invalid_hello(&line))?));
+    }
     let response = websocket::accept(&String::from_utf8_lossy(&bytes[..body])).ok_or_else(|| invalid_hello(&line))?;
     write.write_all(response.as_bytes()).await?;
-    first_message(read, bytes.split_off(body)).await
+    first_message(read, bytes.split_off(body)).await.map(Opening::Subscription)
 }
 
 async fn first_message(read: &OwnedReadHalf, mut bytes: Vec<u8>) -> io::Result<Hello> {

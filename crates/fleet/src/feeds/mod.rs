@@ -14,7 +14,7 @@
 //!
 //! A *live feed* ignores the position and never replays. A subscription to it takes effect after
 //! [`LIVE_SUBSCRIPTION_DELAY`]. Its schedule starts with its first subscription, so a reader that stays connected from
-//! then on receives all of its records.
+//! then on receives all of its records. `GET /history/<feed>?from=<number>` returns a page of any feed's records.
 
 mod cursor;
 mod hello;

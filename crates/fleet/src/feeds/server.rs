@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tenure_document::moment::{Moment, Rng};
 use tokio::{
+    io::AsyncWriteExt as _,
     net::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
@@ -27,9 +28,9 @@ use tokio::{
 use super::{
     FeedBehaviour, FeedPlan, LIVE_SUBSCRIPTION_DELAY, behaviour,
     cursor::{Content, Cursor, Framing, Scratch},
-    hello::{self, Hello},
+    hello::{self, Hello, Opening},
     ledger::{Visit, VisitLedger},
-    schedule::Schedule,
+    schedule::{Schedule, render},
     websocket::{self, Frames, ReaderMessage},
     wheel::Wheel,
 };
@@ -41,6 +42,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_TURN_BYTES: usize = 512 * 1024;
 /// In `Flood` mode, the number of records that a feed produces ahead of what its client has read.
 const FLOOD_RECORDS: u64 = 4_000;
+/// Maximum number of records in a page of a feed's history.
+const HISTORY_PAGE_RECORDS: usize = 1_000;
 /// Number of slots in the timer wheel. With the default tick of 50 ms, the wheel covers 25 s.
 const WHEEL_SLOTS: usize = 512;
 
@@ -183,6 +186,20 @@ impl Shared {
         Content { name, schedule, wall: self.wall }
     }
 
+    /// Returns the HTTP response with a page of a feed's records, one on each line.
+    fn history(&self, feed: &str, from: u64) -> Vec<u8> {
+        let Some(feed) = self.index.get(feed) else {
+            return b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n".into();
+        };
+        let (Content { name, schedule, wall }, mut body) = (self.content(*feed), Vec::new());
+        for seq in (from.max(1)..=self.produced(*feed)).take(HISTORY_PAGE_RECORDS) {
+            render(name, seq, schedule.produced_at(seq), wall, &mut body);
+            body.push(b'\n');
+        }
+        [format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len()).into_bytes(), body]
+            .concat()
+    }
+
     fn tick_of(&self, moment: Moment) -> u64 {
         moment.0.div_ceil(self.tick.as_millis() as u64)
     }
@@ -228,7 +245,10 @@ async fn handle_connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketA
     let (read, mut write) = stream.into_split();
     // Box the future, so that its memory is freed once the handshake is over instead of when the connection closes.
     let hello = match timeout(HELLO_TIMEOUT, Box::pin(hello::receive(&read, &mut write))).await {
-        Ok(Ok(hello)) => hello,
+        Ok(Ok(Opening::Subscription(hello))) => hello,
+        Ok(Ok(Opening::History(feed, from))) => {
+            return write.write_all(&shared.history(&feed, from)).await.unwrap_or_default();
+        }
         Ok(Err(error)) => {
             return tracing::debug!(%peer, %error, "cannot read a reader's SUBSCRIBE message; closing the connection");
         }

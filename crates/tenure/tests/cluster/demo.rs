@@ -30,6 +30,8 @@ fn run_demo(args: &[&str], interrupt_at: &[&str]) -> String {
     }
     let released = lines.find(|line| line.contains("released the lock")).expect("the block ends");
     assert!(released.ends_with("the database stored 0"), "{released}");
+    let filled = lines.find(|line| line.contains("gaps from the server's history")).expect("the feed server hangs up");
+    assert!(!filled.contains("filled 0 gaps"), "{filled}");
     text
 }
 

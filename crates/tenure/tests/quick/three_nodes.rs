@@ -113,7 +113,7 @@ async fn a_three_node_cluster_loses_no_records_when_a_node_is_killed() {
     feeds.stop_production();
     let mut produced = feeds.produced();
     let last = produced.remove(sent_feed).unwrap() as i64;
-    let balance = || count_sqlite(&database, TABLE, &produced).unwrap().balance();
+    let balance = || count_sqlite(&database, &[TABLE], &produced).unwrap().balance();
     until("every record is stored", TIMEOUT, async || balance().lost == 0).await;
     assert!(balance().is_even(), "each record is stored once: {}", balance());
     until("the last record is posted", TIMEOUT, async || receiver.numbers("data").contains(&last)).await;
