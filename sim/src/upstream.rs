@@ -7,6 +7,7 @@
 mod broadcast;
 mod broker;
 mod content;
+mod history;
 mod numbering;
 
 use std::{
@@ -35,6 +36,7 @@ use self::{broadcast::Subscriptions, broker::BrokerConnection};
 pub use self::{
     broadcast::{Broadcast, SecondConnection},
     content::{Content, LIST_REQUEST},
+    history::SHORT_HISTORY,
     numbering::Numbering,
 };
 use crate::{
@@ -315,6 +317,12 @@ impl Opener for Dialer {
         position: Option<&Position>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         let (upstream, pid, machine) = (self.upstream.clone(), self.pid, self.machine);
+        if spec.source.capabilities().is_history {
+            let history = Arc::clone(spec);
+            return Box::pin(
+                async move { upstream.round_trip(machine).await.and_then(|()| upstream.history(&history)) },
+            );
+        }
         let (flow, position) = (spec.id.clone(), position.and_then(|p| p.0.parse().ok()));
         let live = self.live.clone().map(|live| (live, pid, flow.clone()));
         let is_wrong = spec.source.get::<Tcp>().is_some_and(|tcp| tcp.address != "up:1")

@@ -108,6 +108,7 @@ pub const AT_THE_END: &[(&str, &str)] = &[
         "Each missing record is in a gap that is `missing`, or `unknown` if no node knew it.",
     ),
     ("complete_gaps_lack_nothing", "No record of a gap that is `replayed` or `delayed` is missing."),
+    ("backfills_are_complete", "A flow whose history has all records lacks none, and has no gap left to fill."),
     ("alarms_are_true", "The ledger counts no stored record as missing, and has no needless `unknown` gap."),
     ("duplicates_are_reported", "No record is stored twice without a warning."),
     ("stopped_is_not_served", "Once the stop of a pull transfer is confirmed, no server admits it until a resume."),

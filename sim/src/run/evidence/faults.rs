@@ -46,6 +46,7 @@ pub(in crate::run) fn faults(behaviour: Behaviour, rng: &mut Rng, start: Time) -
             plan.wait(1, 3);
             plan.replace_nodes();
         }),
+        Behaviour::Backfills => (0..3).for_each(|_| plan.disturbed_backfill(behaviour.flows())),
         Behaviour::Connections(behaviour) => plan.connections(behaviour),
     }
     plan.faults
@@ -83,6 +84,26 @@ impl Plan<'_> {
         self.on_each_sink(lasts, What::SinkDown);
         self.wait(10, 20);
         meanwhile(self);
+    }
+
+    /// Stops the upstream, and adds another fault at about the time at which the flows fill their gaps.
+    fn disturbed_backfill(&mut self, flows: usize) {
+        let outage = self.seconds(2, 25);
+        self.add(outage, What::UpstreamDown);
+        self.now = self.now.after(outage);
+        self.wait(2, 14);
+        let (machine, flow) =
+            (self.rng.below((SERVERS + WORKERS) as u64) as usize, self.rng.below(flows as u64) as usize);
+        let lasts = self.seconds(2, 10);
+        match self.rng.below(6) {
+            0 => self.add(lasts, What::Kill(machine)),
+            1 => self.add(lasts, What::Destroy(machine)),
+            2 => self.add(lasts, What::Leave(machine)),
+            3 => self.promote(lasts),
+            4 => self.on_each_sink(lasts, What::SinkDown),
+            _ => self.add(Duration::ZERO, What::Restart(flow)),
+        }
+        self.wait(12, 30);
     }
 
     fn replace_nodes(&mut self) {

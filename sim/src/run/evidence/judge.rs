@@ -5,12 +5,14 @@
 //!    position may also drop records whose positions are older than all that its node remembers.
 //! 2. `missing_records_are_in_gaps`: Each missing record is in a gap that is `missing` or `unknown`, by its time and by
 //!    its position. The gap is `missing` if a node has had the record for long enough to report it.
-//! 3. `complete_gaps_lack_nothing`: No record of a gap that is `replayed` or `delayed` is missing, unless another gap
-//!    reports it.
+//! 3. `complete_gaps_lack_nothing`: No record of a gap that is `replayed`, `delayed` or `backfilled` is missing, unless
+//!    another gap reports it.
 //! 4. `alarms_are_true`: The ledger counts no more records than are missing, and reports no loss if none is. A failover
 //!    with a short lag leaves no `unknown` gap.
 //! 5. `duplicates_are_reported`: No record is stored twice, unless the flow has a gap that raises a warning. A flow that
 //!    reports a lost fence may repeat the record that it was committing at that moment.
+//!
+//! `backfills_are_complete` adds that a flow whose history has all records lacks none, and has no gap left to fill.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,7 +25,7 @@ use crate::{
     fault::{Fault, What},
     live::LiveWorld,
     run::{FLUSHING, PEACE, live::Account, stage::Stage},
-    upstream::{Class, Feed, Numbering},
+    upstream::{Class, Feed, Numbering, SHORT_HISTORY},
 };
 
 /// The permitted error of a gap's times.
@@ -67,11 +69,24 @@ impl Stage {
         let survived_at = failover.filter(|_| is_survivable).map(|fault| fault.at.on_sink_clock());
         let lost_tables = faults.iter().find(|fault| matches!(fault.what, What::SinkLosesTables(_)));
         let times = (survived_at, lost_tables.map(|fault| fault.at.on_sink_clock()));
-        for id in self.documents.iter().map(|spec| &spec.id) {
-            self.report(id, self.broken_rules(live, id, self.around.upstream.feed(id)?, times));
+        for spec in &self.documents {
+            let (id, feed) = (&spec.id, self.around.upstream.feed(&spec.id)?);
+            self.report(id, self.broken_rules(live, id, feed, times));
+            if spec.backfill.as_ref().is_some_and(|backfill| !backfill.http.url.ends_with(SHORT_HISTORY)) {
+                self.report(id, vec![("backfills_are_complete", self.unfilled(live, id, feed))]);
+            }
         }
         history.record(Event::GapAudit { exact_since: executor.now() });
         Some(())
+    }
+
+    fn unfilled(&self, live: &LiveWorld, id: &FlowId, feed: Feed) -> Option<String> {
+        let ((_, missing), gaps) = (self.outcome(live, id, feed), self.ledger(id));
+        let open = gaps.iter().find(|gap| matches!(gap.records, Some(GapRecords::Missing | GapRecords::Unknown)));
+        let filled = gaps.iter().filter(|gap| gap.records == Some(GapRecords::Backfilled)).count();
+        self.around.history.note(format!("{id}: {filled} gaps are backfilled"));
+        (!missing.is_empty() || open.is_some())
+            .then(|| format!("the records {missing:?} are missing; unfilled gap: {open:?}"))
     }
 
     /// Reports a flow's findings. Each one also becomes an event, because a run has only one violation.
@@ -197,13 +212,15 @@ fn with_verdicts(mut gaps: Vec<Gap>) -> Vec<Gap> {
 }
 
 fn is_complete(gap: &Gap) -> bool {
-    matches!(gap.records, Some(GapRecords::Replayed | GapRecords::Delayed))
+    matches!(gap.records, Some(GapRecords::Replayed | GapRecords::Delayed | GapRecords::Backfilled))
 }
 
 fn false_alarm(gaps: &[Gap], missing: u64) -> Option<String> {
     let counted: u64 = gaps.iter().filter_map(|gap| gap.missing).sum();
-    (counted > missing || missing == 0 && gaps.iter().any(Gap::is_loss))
-        .then(|| format!("the ledger reports a loss and counts {counted} records, but {missing} are missing"))
+    (counted > missing || missing == 0 && gaps.iter().any(Gap::is_loss)).then(|| {
+        let losses = Vec::from_iter(gaps.iter().filter(|gap| gap.is_loss()));
+        format!("the ledger reports a loss and counts {counted} records, but {missing} are missing: {losses:?}")
+    })
 }
 
 pub(super) fn needless_doubt(gaps: &[Gap], survived_at: SinkTime) -> Option<String> {

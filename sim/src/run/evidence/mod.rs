@@ -5,7 +5,8 @@
 //! A run has three servers and two workers, and no faults other than those below. Each flow has another kind of
 //! document: see `FlowKind`. The first million seeds have database failovers. Each further `Behaviour` has 100,000
 //! seeds, in the order of their declaration. If the seed ends in 5 to 9, the flows pack their commits. The
-//! module `connections` has the behaviours from seed 11,700,000 on, which test `continuity`.
+//! module `connections` has the behaviours from seed 11,700,000 on, which test `continuity`. The flows have
+//! `backfill` from seed 12,600,000 on.
 //!
 //! # What is not simulated
 //!
@@ -30,11 +31,11 @@ pub(super) use self::{
 use super::flows::{SINKS, document};
 use crate::{
     cluster::Blueprint,
-    upstream::{Broadcast, Class, Feed, Numbering},
+    upstream::{Broadcast, Class, Feed, Numbering, SHORT_HISTORY},
 };
 
 /// The seeds of these runs.
-pub const SEEDS: Range<u64> = 10_000_000..12_600_000;
+pub const SEEDS: Range<u64> = 10_000_000..12_700_000;
 const END_OF_FAILOVERS: u64 = 11_000_000;
 const SEEDS_PER_BEHAVIOUR: u64 = 100_000;
 
@@ -62,6 +63,8 @@ pub(super) enum Behaviour {
     MovesDuringFailover,
     /// One connection or the upstream misbehaves, and the flows have `continuity`.
     Connections(ConnectionBehaviour),
+    /// The flows have `backfill`. The upstream has outages, while nodes die and the databases fail over.
+    Backfills,
 }
 
 /// The circumstances of a database failover. The last digit of the seed selects them.
@@ -100,6 +103,10 @@ enum FlowKind {
     LimitedReplay,
     /// The flow sends its position, and the upstream ignores it.
     IgnoredPosition,
+    /// A live feed whose history is requested with these values of `by` and `direction`.
+    Backfilled(&'static str, &'static str),
+    /// A live feed with `order: consecutive`, whose history has only a few seconds.
+    ShortHistory,
 }
 
 impl FlowKind {
@@ -124,7 +131,10 @@ impl Behaviour {
         let Some(offset) = seed.checked_sub(END_OF_FAILOVERS) else {
             return SEEDS.contains(&seed).then_some(Behaviour::LosesCommits(failover));
         };
-        let mut all = others.into_iter().chain(ConnectionBehaviour::all(seed).map(Behaviour::Connections));
+        let mut all = others
+            .into_iter()
+            .chain(ConnectionBehaviour::all(seed).map(Behaviour::Connections))
+            .chain([Behaviour::Backfills]);
         all.nth((offset / SEEDS_PER_BEHAVIOUR) as usize)
     }
 
@@ -132,6 +142,13 @@ impl Behaviour {
         use FlowKind::*;
         match self {
             Behaviour::RestartsNumbering | Behaviour::OddPositions => &[Increasing, Increasing, Resumes, Resumes],
+            Behaviour::Backfills => &[
+                Backfilled("position", "forward"),
+                Backfilled("position", "backward"),
+                Backfilled("seconds", "forward"),
+                Backfilled("millis", "backward"),
+                ShortHistory,
+            ],
             Behaviour::ShortReplay => &[LimitedReplay, LimitedReplay, IgnoredPosition, IgnoredPosition],
             // A closed connection would move a flow with a standby, and its next holder has no copies of the commits.
             Behaviour::LosesCommits(Failover::LosesGaps) => {
@@ -193,8 +210,24 @@ pub(super) fn flow(seed: u64, behaviour: Behaviour, n: usize, rng: &mut Rng) -> 
     match kind {
         FlowKind::Anonymous => (),
         FlowKind::Keyed => flow["sink"]["postgres"]["on_conflict"] = json!("skip"),
-        FlowKind::Consecutive => flow["codec"]["ndjson"]["position"] = json!({ "at": at, "order": "consecutive" }),
+        FlowKind::Backfilled("seconds", _) => (),
+        FlowKind::Consecutive | FlowKind::ShortHistory => {
+            flow["codec"]["ndjson"]["position"] = json!({ "at": at, "order": "consecutive" })
+        }
         _ => flow["codec"]["ndjson"]["position"] = json!({ "at": at, "order": "increasing" }),
+    }
+    let history = match kind {
+        FlowKind::Backfilled(by, direction) => Some((by, direction, "")),
+        FlowKind::ShortHistory => Some(("position", "forward", SHORT_HISTORY)),
+        _ => None,
+    };
+    if let Some((by, direction, suffix)) = history {
+        flow["sink"]["postgres"]["on_conflict"] = json!("skip");
+        flow["backfill"] = json!({
+            "http": { "url": format!("http://up/{direction}?{by}={{gap.position}}{suffix}") },
+            "codec": { "ndjson": { "position": if by == "position" { "/number" } else { "/time" } } },
+            "columns": { "n": "/number" }, "by": by, "direction": direction, "margin": "3s",
+        });
     }
     if seed % 10 >= 5 {
         flow["sink"]["postgres"]["commits"] = json!("packed");
