@@ -4,6 +4,7 @@
 mod support;
 
 mod another_table;
+mod backfill;
 mod bad_feeds;
 #[cfg(all(feature = "kafka", feature = "mqtt", feature = "nats"))]
 mod brokers;
