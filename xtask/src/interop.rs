@@ -14,6 +14,9 @@ const NPM_PACKAGES: [&str; 5] =
     ["express@5.3.0", "graphql@16.11.0", "graphql-ws@6.5.0", "socket.io@4.8.4", "ws@8.23.4"];
 const WEBSOCKETS_VERSION: &str = "17.4";
 const PYTHON_VARIABLE: &str = "TENURE_INTEROP_PYTHON";
+/// The package depends on Django REST framework, and adds the `Link` header to its paginators.
+const LINK_PAGINATION_VERSION: &str = "0.2.0";
+const DJANGO_VARIABLE: &str = "TENURE_INTEROP_DJANGO";
 /// The last release of Kafka 3. The other tests run Kafka 4.
 const OLDER_KAFKA_VERSION: &str = "3.9.1";
 
@@ -21,13 +24,15 @@ const OLDER_KAFKA_VERSION: &str = "3.9.1";
 pub(crate) fn run(recordings: Option<&str>) -> Result<(), Failed> {
     debian::require(&[debian::POSTGRESQL, ("nginx", &["nginx"]), ("npm", &["npm"])])?;
     let python = pypi::python_with("websockets", WEBSOCKETS_VERSION, "websockets", PYTHON_VARIABLE)?;
+    let django =
+        pypi::python_with("drf-link-header-pagination", LINK_PAGINATION_VERSION, "rest_framework", DJANGO_VARIABLE)?;
     let dir = program_dir("interop").to_string_lossy().into_owned();
     fs::create_dir_all(&dir).map_err(|error| Failed(format!("cannot create {dir}: {error}")))?;
     let install = ["install", "--silent", "--ignore-scripts", "--prefix", &dir];
     steps::run("npm packages", "npm", &[&install[..], &NPM_PACKAGES].concat())?;
     let modules = format!("{dir}/node_modules");
-    let mut results =
-        vec![tiers::show("conversations", TESTS, &[("TENURE_INTEROP_MODULES", &modules), (PYTHON_VARIABLE, &python)])];
+    let env = [("TENURE_INTEROP_MODULES", &*modules), (PYTHON_VARIABLE, &python), (DJANGO_VARIABLE, &django)];
+    let mut results = vec![tiers::show("conversations and pages", TESTS, &env)];
     for kafka in [brokers::kafka_release(OLDER_KAFKA_VERSION), brokers::kafka()] {
         results.push(kafka.downloaded().and_then(|class_path| {
             tiers::show(

@@ -158,3 +158,24 @@ async fn every_conversation_continues_after_its_holder_is_killed() {
     }
     assert_eq!(bed.postgres.sql(&bed.url, "SELECT count(*) FROM tenure_rejected"), "0");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_paginators_of_django_rest_framework_are_read_completely() {
+    let python = env::var("TENURE_INTEROP_DJANGO").expect("TENURE_INTEROP_DJANGO is set; run `cargo xtask interop`");
+    let (port, files) = (free_port().to_string(), [("pages.py", include_str!("pages.py")), ("limit", "0")]);
+    let server = ScriptedServer::start("django", &files, &[&python, "pages.py", &port], "listening");
+    let flow = |id: &'static str, next: Value, has_key| {
+        let is_newest_first = id == "header";
+        let query = if id == "pages" { "?page=1" } else { "" };
+        let http =
+            json!({ "url": format!("http://127.0.0.1:{port}/{id}{query}"), "next": next, "rescan": is_newest_first });
+        (id, http, json!({ "each": if is_newest_first { "" } else { "/results" } }), has_key)
+    };
+    let flows = vec![
+        flow("header", json!("link"), true),
+        flow("cursors", json!("/next"), true),
+        flow("offsets", json!({ "parameter": "offset", "counts": "records" }), false),
+        flow("pages", json!({ "parameter": "page", "counts": "pages" }), true),
+    ];
+    crate::paging::assert_all_read(flows, |records| server.write("limit", &records.to_string())).await;
+}
