@@ -146,7 +146,20 @@ impl PlacementInput {
         cluster_state: &ClusterState,
         override_for: impl Fn(&FlowId) -> Override<'p>,
     ) -> PlacementInput {
-        let mut builder = Builder::new(cluster_state);
+        PlacementInput::from_builder(Builder::new(cluster_state), cluster_state, override_for)
+    }
+
+    /// Builds the view in which an operator's request is checked. Such a move does not wait for newcomers.
+    pub(super) fn for_request(cluster_state: &ClusterState) -> PlacementInput {
+        let builder = Builder { newcomers: BTreeSet::new(), ..Builder::new(cluster_state) };
+        PlacementInput::from_builder(builder, cluster_state, |_| Override::AsRecorded)
+    }
+
+    fn from_builder<'p>(
+        mut builder: Builder,
+        cluster_state: &ClusterState,
+        override_for: impl Fn(&FlowId) -> Override<'p>,
+    ) -> PlacementInput {
         builder.view.flows.reserve(cluster_state.flows.len());
         for records in Records::all(cluster_state) {
             let described = builder.describe(cluster_state, &records, override_for(records.id));

@@ -83,7 +83,7 @@ pub fn preview(cluster_state: &ClusterState, policy: &Policy) -> Plan {
 /// Returns the reason why the node cannot take the flow. If the flow is not supposed to be running, the error is the
 /// generic [`NoPlace::NoNodes`].
 pub fn can_have(cluster_state: &ClusterState, flow: &FlowId, node: &NodeName) -> Result<(), NoPlace> {
-    let view = PlacementInput::build(cluster_state);
+    let view = PlacementInput::for_request(cluster_state);
     match (view.node(node), view.flows.binary_search_by(|slot| slot.id.cmp(flow))) {
         (Some(node), Ok(flow)) => has_room(view, node, flow),
         (None, _) | (_, Err(_)) => Err(NoPlace::NoNodes),

@@ -290,6 +290,15 @@ fn a_node_that_cannot_run_a_few_flows_still_accepts_the_other_flows() {
 }
 
 #[test]
+fn an_operator_can_move_a_live_feed_to_an_older_node_while_another_node_is_new() {
+    let mut cluster = Cluster::of(3);
+    cluster.add_flow(document("a", "A"), Some(0));
+    let newcomer = Arc::make_mut(&mut cluster.state.nodes.get_mut(&name(2)).unwrap().value);
+    newcomer.self_check = Some(SelfCheck { is_newcomer: true, ..SelfCheck::default() });
+    assert_eq!(can_have(&cluster.state, &document("a", "A").id, &name(1)), Ok(()));
+}
+
+#[test]
 fn a_flow_is_still_assigned_if_no_node_can_run_it() {
     let mut cluster = with_minor_fault();
     cluster.state.nodes.remove(&name(1));
