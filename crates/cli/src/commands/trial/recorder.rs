@@ -53,6 +53,8 @@ pub(super) struct Recording {
     pub(super) end: Option<TrialEnd>,
     /// Whether the source has completed its handshake and `hello` steps at least once.
     pub(super) was_open: bool,
+    /// How often the source has been opened.
+    pub(super) requests: u64,
     /// For each column, whether any row had a value in it.
     pub(super) has_value: Vec<bool>,
     /// The start of the latest data message.

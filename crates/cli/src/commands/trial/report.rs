@@ -142,8 +142,10 @@ impl TrialReport {
         let unused = self.lists.tables.iter().filter(|it| it.count == 0);
         warnings.extend(unused.map(|it| format!("no record would be stored in {}; check its `where`", it.table)));
         let resumes = !spec.source.capabilities().is_pushed;
+        // With `rescan`, the last page removes the position.
+        let lacks_position = self.position.is_none() && recorder.first_position.get().is_none();
         match spec.codec.position() {
-            Some(position) if self.position.is_none() => warnings.push(format!(
+            Some(position) if lacks_position => warnings.push(format!(
                 "no record has a position at {}, so the flow could not resume; check the codec's `position`",
                 position.pointer()
             )),
@@ -151,7 +153,7 @@ impl TrialReport {
                 "the source does not send {position} to the upstream, so a reconnect cannot ask for missed records"
                     .to_owned(),
             ),
-            None if spec.source.capabilities().follows_links && self.position.is_none() => warnings.push(
+            None if spec.source.capabilities().follows_links && lacks_position => warnings.push(
                 "no page has a link to a next page; if the feed has further pages, check the source's `next`"
                     .to_owned(),
             ),

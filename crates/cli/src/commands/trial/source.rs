@@ -5,6 +5,7 @@ use std::{
     future::poll_fn,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll},
+    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
@@ -22,6 +23,8 @@ use super::{
 
 /// Number of bytes after which the body of a flow with the `bytes` codec is not read further.
 const MAX_DOWNLOAD_BYTES: u64 = 1024 * 1024;
+/// How long after a page the flow may take to request the next one.
+const NEXT_PAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Opening = BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
 
@@ -40,6 +43,7 @@ impl Opener for RecordingOpener {
     }
 
     fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
+        self.recorder.recording().requests += 1;
         let (opening, recorder) = (self.opener.open_if_changed(spec, position, etag), Arc::clone(&self.recorder));
         Box::pin(async move {
             let mut source = opening.await?;
@@ -81,7 +85,7 @@ impl Source for RecordingSource {
         }
         if let Some(reason) = end.take() {
             if source.ending().is_complete && recorder.next_poll_is_too_late() {
-                recorder.end(TrialEnd::Polled);
+                end_unless_page_follows(recorder);
             }
             return Poll::Ready(Err(reason));
         }
@@ -127,6 +131,20 @@ impl Source for RecordingSource {
     fn charset(&self) -> Option<&'static SourceCharset> {
         self.source.charset()
     }
+}
+
+/// Ends the trial after a complete response, unless the flow requests another page without waiting for the next poll.
+fn end_unless_page_follows(recorder: &Arc<Recorder>) {
+    if !recorder.spec.source.capabilities().has_pages {
+        return recorder.end(TrialEnd::Polled);
+    }
+    let (recorder, requests) = (Arc::clone(recorder), recorder.recording().requests);
+    tokio::spawn(async move {
+        tokio::time::sleep(NEXT_PAGE_TIMEOUT).await;
+        if recorder.recording().requests == requests {
+            recorder.end(TrialEnd::Polled);
+        }
+    });
 }
 
 /// Reads the start of the response for a flow with the `bytes` codec, which has no records and no pipeline.

@@ -256,6 +256,7 @@ fn init_finds_the_key_and_the_paging_parameter_of_a_polled_list() {
         init.expect(0, &[expected, "rescan: true", "key: [id]", "on_conflict: update", "at: /amount, type: numeric"]);
         init.expect(0, &["are not stored: ", "/unit"]);
         assert_eq!(report["rows"][2][0], "c", "{parameter}");
+        assert!(!report["warnings"].to_string().contains("check the"), "{}", report["warnings"]);
     }
     let (init, _) = init_polled(|_| r#"{"data":[{"id":1},{"id":2}],"has_more":true}"#.to_owned());
     init.expect(0, &["the field has_more indicates further pages"]).expect_none_of(&["rescan"]);
