@@ -2,9 +2,9 @@
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::Deserialize;
-use tenure_document::id::CatalogName;
+use tenure_document::{catalog::RolloutGuard, id::CatalogName};
 use tenure_node::{
-    backend::{ApplyEffect, BackendError, Caller, CatalogChange, PruneSelection},
+    backend::{ApplyEffect, BackendError, Caller, CatalogChange, CatalogOptions, PruneSelection},
     documents,
 };
 use utoipa::{IntoParams, ToSchema};
@@ -15,7 +15,10 @@ use crate::{
     problem::{Problem, ProblemView},
     request,
     request::{Params, Path},
-    views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PositionChangeView, PreviewView, PruneView},
+    views::{
+        CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, EffectView, PositionChangeView, PreviewView,
+        PruneView,
+    },
 };
 
 pub(crate) type Outcome = Result<Json<CatalogOutcomeView>, Problem>;
@@ -31,6 +34,12 @@ pub(crate) struct PutQuery {
     /// cannot be carried over.
     #[serde(default)]
     keep_positions: bool,
+    /// Set `strict` to treat this version as if its document had `guard: strict`.
+    #[param(value_type = Option<String>)]
+    guard: Option<RolloutGuard>,
+    /// The harms that are approved in advance, separated by commas, such as `other_table,empty_column:price`. This
+    /// implies `guard=strict`. If the document is unchanged, it applies to the rollout that is in progress.
+    accept: Option<String>,
     /// Why the catalog is changed, in up to 200 characters. The history keeps it with the name of the API token.
     #[expect(dead_code, reason = "`By` reads the note, and this field makes the query accept it")]
     note: Option<String>,
@@ -110,13 +119,19 @@ pub(crate) async fn put(
         let detail = format!("the catalog name is {name} in the path but {} in the document", document.catalog);
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
     }
-    let (catalogs, keep) = (app.backend.catalogs()?, query.keep_positions);
+    let accepted = query.accept.iter().flat_map(|list| list.split(',')).map(str::parse).collect::<Result<_, _>>();
+    let accepted = accepted.map_err(|why: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", why))?;
+    let options = CatalogOptions { keep_positions: query.keep_positions, guard: query.guard, accepted };
+    let (catalogs, is_strict) = (app.backend.catalogs()?, options.is_strict_for(&document));
+    let effects;
     let (effect, revision, positions, positions_error, preview) = if query.dry_run {
-        let mut preview = catalogs.check_catalog(document, keep).await?;
+        let mut preview = catalogs.check_catalog(document, options.keep_positions).await?;
+        effects = std::mem::take(&mut preview.effects);
         let diff = app.diff(preview.survey.documents()).await;
         (preview.effect, None, std::mem::take(&mut preview.positions), None, Some(PreviewView::of(preview, diff)))
     } else {
-        let applied = catalogs.apply_catalog_checked(document, keep, caller).await?;
+        let applied = catalogs.apply_catalog_checked(document, options.clone(), caller).await?;
+        effects = applied.effects;
         (applied.effect, Some(applied.revision.0), applied.positions, applied.positions_error, None)
     };
     let positions = positions.iter().map(|(flow, change)| PositionChangeView::of(flow, change)).collect();
@@ -130,6 +145,7 @@ pub(crate) async fn put(
             preview,
             positions,
             positions_error,
+            effects: effects.iter().map(|it| EffectView::of(it, is_strict, options.accepts(&it.harm))).collect(),
         }),
     ))
 }
@@ -172,7 +188,12 @@ pub(crate) async fn approve(
     body: Body,
 ) -> Outcome {
     let Approval { digest } = request::options(body).await?;
-    change(&app, name, CatalogChange::Approve(digest.parse().map_err(BackendError::Invalid)?), caller, "approved").await
+    // A script for release 0.4.0 takes the digest from `failed_wave`, which a lenient rollout does not have.
+    let approval = match digest.as_str() {
+        "" | "null" => CatalogChange::ApproveUnstopped,
+        _ => CatalogChange::Approve(digest.parse().map_err(BackendError::Invalid)?),
+    };
+    change(&app, name, approval, caller, "approved").await
 }
 
 /// Removes flows whose rows are missing, without waiting for `removals.after` or for an approval. The list is read again
@@ -217,6 +238,7 @@ pub(crate) async fn change(
         preview: None,
         positions: Vec::new(),
         positions_error: None,
+        effects: Vec::new(),
     }))
 }
 

@@ -9,6 +9,7 @@ pub mod holds;
 mod last_commit;
 mod needed_release;
 pub(crate) mod rollout;
+pub(crate) mod harm;
 mod refresh_token;
 pub(crate) mod self_check;
 pub(crate) mod transfer;

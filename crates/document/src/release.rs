@@ -49,6 +49,7 @@ const ADDED: Additions = &[
 pub const ADDED_TO_CATALOGS: Additions = &[
     ("each", Release(0, 5, 0)),
     ("from.http.next", Release(0, 5, 0)),
+    ("guard", Release(0, 5, 0)),
     ("split", Release(0, 5, 0)),
     ("templates", Release(0, 5, 0)),
 ];

@@ -22,7 +22,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tenure_control::{
-    catalog::{FieldChange, ListDigest, Survey},
+    catalog::{FieldChange, Harm, HarmedFlows, ListDigest, Survey},
     cluster_state::Stored,
     control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
     store_entry::{Cordon, Flow, history::FlowAction},
@@ -33,7 +33,7 @@ use tenure_control::{
     },
 };
 use tenure_document::{
-    catalog::CatalogDocument,
+    catalog::{CatalogDocument, RolloutGuard},
     features::Features,
     flow::{Document, Reason, Spec, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
@@ -129,11 +129,10 @@ pub trait CatalogBackend: Send + Sync {
     ) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>>;
 
     /// Like [`CatalogBackend::apply_catalog`], but first reads the rows to find the flows whose positions are concerned.
-    /// With `keep`, the flows carry their positions over, and the request fails if one of them cannot.
     fn apply_catalog_checked(
         &self,
         document: CatalogDocument,
-        keep: bool,
+        options: CatalogOptions,
         caller: Caller,
     ) -> BoxFuture<'_, Result<AppliedCatalog, BackendError>>;
 
@@ -291,6 +290,8 @@ pub enum CatalogChange {
     /// Approve changes that the catalog is holding back. These are either flow removals, or updates that were paused
     /// because an earlier group of updates (a wave) failed. The digest identifies the exact list of changes to approve.
     Approve(ListDigest),
+    /// Confirm a lenient rollout, for a script that has found no digest to approve.
+    ApproveUnstopped,
     /// Change no existing flow until the catalog is resumed or rolled back.
     Pause,
     /// End a pause.
@@ -326,6 +327,38 @@ pub struct CatalogPreview {
     pub samples: Vec<Document>,
     /// The flows whose positions the changes concern.
     pub positions: Vec<(FlowId, PositionChange)>,
+    /// See [`Survey::effects`].
+    pub effects: Vec<HarmedFlows>,
+}
+
+/// How a new version of a catalog changes its flows.
+#[derive(Clone, Debug, Default)]
+pub struct CatalogOptions {
+    /// Whether the flows carry their positions over. The request fails if one of them cannot. Otherwise, an earlier
+    /// such request stays in effect unless the document changes the flows.
+    pub keep_positions: bool,
+    /// The guard for this version, if the document has none.
+    pub guard: Option<RolloutGuard>,
+    /// The harms that are approved in advance.
+    pub accepted: Vec<Harm>,
+}
+
+impl CatalogOptions {
+    /// Returns the options of a request that can only carry the positions over.
+    pub fn keeping(keep_positions: bool) -> CatalogOptions {
+        CatalogOptions { keep_positions, ..CatalogOptions::default() }
+    }
+
+    /// True if the effects of an edit need an approval.
+    pub fn is_strict_for(&self, document: &CatalogDocument) -> bool {
+        self.guard.or(document.guard).is_some() || !self.accepted.is_empty()
+    }
+
+    /// True if the request approves this harm.
+    pub fn accepts(&self, harm: &Harm) -> bool {
+        self.keep_positions && matches!(harm, Harm::OtherTable | Harm::OtherPosition)
+            || self.accepted.iter().any(|accepted| accepted.covers(harm))
+    }
 }
 
 /// The result of applying a catalog.
@@ -339,6 +372,8 @@ pub struct AppliedCatalog {
     pub positions: Vec<(FlowId, PositionChange)>,
     /// The reason why those flows could not be determined.
     pub positions_error: Option<String>,
+    /// See [`Survey::effects`].
+    pub effects: Vec<HarmedFlows>,
 }
 
 /// An operator's request to change a flow's desired state or placement.

@@ -15,7 +15,9 @@ use tenure_document::{
 use tenure_node::{backend::CatalogPreview, read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
 use utoipa::ToSchema;
 
-use super::{DiffView, FieldChangeView, HarmView, MissingRowView, PendingWaveView, PositionChangeView, RolloutView};
+use super::{
+    DiffView, EffectView, FieldChangeView, HarmView, MissingRowView, PendingWaveView, PositionChangeView, RolloutView,
+};
 
 /// All catalogs, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -104,6 +106,9 @@ pub struct CatalogView {
     /// Older failed waves (batches of changes) that are also holding back changes. Each must be approved separately.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldView>,
+    /// The effects that the current version has without an approval, because its guard was not strict.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub effects: Vec<EffectView>,
 }
 
 /// A catalog row that cannot be turned into a flow.
@@ -158,6 +163,9 @@ pub struct CatalogOutcomeView {
     /// 15 seconds. The catalog was applied nevertheless, and its flows may start again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub positions_error: Option<String>,
+    /// The effects of the edit that a user may not intend.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub effects: Vec<EffectView>,
 }
 
 /// A preview of the changes that a catalog would make to flows.
@@ -259,7 +267,9 @@ impl CatalogView {
             fields: held.fields.paths().map(str::to_owned).collect(),
             harms: HarmView::all(&held.harms, snapshot, now),
         };
+        let unapproved = snapshot.records().syncs.get(name).and_then(|sync| sync.value.unapproved.as_ref());
         Some(CatalogView {
+            effects: unapproved.iter().flat_map(|it| &it.effects).map(|it| EffectView::of(it, false, false)).collect(),
             line: CatalogLine::all(snapshot, now).into_iter().find(|line| line.name == name.as_str())?,
             spec: serde_json::to_value(document).unwrap_or_default(),
             bad: status.iter().flat_map(|status| &status.bad).map(BadRowView::from).collect(),

@@ -50,7 +50,8 @@ pub struct PendingWaveView {
 /// A way in which some flows of a wave no longer store what they stored before.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HarmView {
-    /// One of `other_table`, `other_position`, `rejections`, `empty_column`, `filtered`, `fewer_records` or `down`.
+    /// One of `other_table`, `other_position`, `weaker_guarantee`, `no_eligible_node`, `rejections`,
+    /// `empty_column`, `filtered`, `fewer_records` or `down`.
     pub code: String,
     /// A clause such as `4 flows no longer fill the column price`.
     pub detail: String,
@@ -60,6 +61,46 @@ pub struct HarmView {
     pub example: String,
     /// That flow's current reason, if it is down or rejects records.
     pub reason: Option<ReasonView>,
+}
+
+/// An effect of an edit that a user may not intend.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct EffectView {
+    /// The value of `accept` that approves the effect, such as `other_table` or `empty_column:price`.
+    pub harm: String,
+    /// A clause such as `gives 4 flows another table`.
+    pub detail: String,
+    /// The number of flows.
+    pub count: usize,
+    /// The ID of one of the flows.
+    pub example: String,
+    /// How the rollout treats the effect.
+    pub approval: EffectApproval,
+}
+
+/// How a rollout treats an effect of its edit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum EffectApproval {
+    /// The request has approved it.
+    Given,
+    /// The rollout stops if the first wave shows the effect, and further flows are left.
+    Needed,
+    /// The rollout continues without an approval.
+    Waived,
+}
+
+impl EffectView {
+    pub(crate) fn of(effect: &HarmedFlows, is_strict: bool, is_accepted: bool) -> EffectView {
+        let unaccepted = if is_strict { EffectApproval::Needed } else { EffectApproval::Waived };
+        EffectView {
+            harm: effect.harm.argument(),
+            detail: effect.as_effect(),
+            count: effect.count,
+            example: effect.example.to_string(),
+            approval: if is_accepted { EffectApproval::Given } else { unaccepted },
+        }
+    }
 }
 
 /// The result of a rollback.

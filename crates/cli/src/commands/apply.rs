@@ -31,6 +31,7 @@ Examples:
   tenure apply -f feeds.yaml                  create or update the flows in a file
   tenure apply -f feeds/ --dry-run            show what would change
   tenure apply -f feeds/ --keep-positions     continue in a table that was renamed
+  tenure apply -f customers.yaml --wait       wait for a catalog's rollout, and fail if it stops
   generate-feeds | tenure apply -f - --prune  apply these flows and remove all others
 
 A flow document:
@@ -68,6 +69,8 @@ pub(super) struct Apply {
     /// Without this option, such a flow reads its feed again from the start.
     #[arg(long)]
     keep_positions: bool,
+    #[command(flatten)]
+    rollout: catalog::RolloutOptions,
     #[command(flatten)]
     note: Note,
     #[command(flatten)]
@@ -149,11 +152,15 @@ impl Apply {
                  `tenure flow seek`",
             );
         }
+        let mut waited = Ok(());
+        for applied in done.catalogs.iter_mut().filter(|applied| self.rollout.wait && applied.is_ok()) {
+            waited = waited.and(self.rollout.wait_for(client, applied).await);
+        }
         print_result(client.format, &done)?;
         if self.prune && !all_applied {
             error("no flows were pruned, because some documents could not be applied");
         }
-        sent.and(removed)?;
+        sent.and(removed).and(waited)?;
         if client.format == Format::Table {
             let created = done.view.outcomes.iter().zip(&all.flows).filter(|(it, _)| it.outcome == "created");
             holds::note_held(client, &Vec::from_iter(created.map(|(_, found)| &found.spec))).await;
@@ -177,7 +184,7 @@ impl Apply {
         let mut is_unchecked = false;
         for found in &all.catalogs {
             let name = found.document.catalog.as_str();
-            match catalog::apply(client, &found.document, true, self.keep_positions).await {
+            match catalog::apply(client, &found.document, true, self.keep_positions, &self.rollout).await {
                 Ok(checked) => forecast.catalogs.push(checked),
                 // A catalog can be applied although its rows cannot be read. A new one has no positions to lose.
                 Err(Failure::Failed(why) | Failure::Unavailable(why)) => {
@@ -216,7 +223,10 @@ impl Apply {
         bar.finish_and_clear();
         let client = &self.note.attach(client);
         for found in &all.catalogs {
-            done.catalogs.push(catalog::apply(client, &found.document, self.dry_run, self.keep_positions).await?);
+            let applied =
+                catalog::apply(client, &found.document, self.dry_run, self.keep_positions, &self.rollout).await?;
+            applied.warn_of_effects();
+            done.catalogs.push(applied);
         }
         Ok(())
     }

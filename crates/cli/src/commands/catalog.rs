@@ -4,6 +4,7 @@ mod history;
 mod output;
 mod prune;
 mod rollback;
+mod rollout;
 
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogVie
 use tenure_document::catalog::CatalogDocument;
 use tenure_node::documents::{LoadedDocuments, SampleFlow};
 
+pub(super) use self::rollout::RolloutOptions;
 use super::{
     apply::positions,
     client::Client,
@@ -188,8 +190,9 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
     }
     let mut is_ok = true;
     for found in &all.catalogs {
-        let checked = apply(client, &found.document, true, false).await?;
+        let checked = apply(client, &found.document, true, false, &RolloutOptions::default()).await?;
         checked.print(client.format)?;
+        checked.warn_of_effects();
         checked.outcome.preview.iter().filter(|_| client.format == Format::Table).try_for_each(output::preview)?;
         if client.format == Format::Table {
             checked.print_diff()?;
@@ -219,10 +222,19 @@ pub(super) async fn apply(
     document: &CatalogDocument,
     dry_run: bool,
     keep_positions: bool,
+    rollout: &RolloutOptions,
 ) -> Result<Applied, Failure> {
     let name = document.catalog.as_str();
-    let request = client.request(Method::PUT, &["v1", "catalogs", name], &apply_query(dry_run, keep_positions));
-    let outcome = client.read(request.json(document)).await?;
+    let put = async |guard: Option<(&'static str, String)>| {
+        let query = [apply_query(dry_run, keep_positions), rollout.query(), Vec::from_iter(guard)].concat();
+        client.read(client.request(Method::PUT, &["v1", "catalogs", name], &query).json(document)).await
+    };
+    let outcome = match put(rollout.guard()).await {
+        // Release 0.4.0 does not know the parameter, but is always strict.
+        Err(Failure::Usage(_)) if rollout.guard().is_some() => put(None).await,
+        outcome => outcome,
+    };
+    let outcome = outcome.map_err(|failure| failure.if_unsupported_before("0.5.0", "accept"))?;
     let status = if dry_run { None } else { Some(after_read(client, name).await?) };
     Ok(Applied { outcome, status })
 }
@@ -269,6 +281,10 @@ impl Applied {
     /// Whether the catalog was read successfully.
     pub(super) fn is_ok(&self) -> bool {
         self.error().is_none()
+    }
+
+    pub(super) fn warn_of_effects(&self) {
+        rollout::warn_of_effects(&self.outcome.name, &self.outcome.effects);
     }
 
     /// Prints the differences that a dry run has found.

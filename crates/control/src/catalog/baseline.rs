@@ -112,6 +112,12 @@ fn label_in<'d>(new: &Document, old: &'d Document, column: RowColumn<'d>) -> Str
     RowColumn { table: table.filter(|table| !is_only_table(table)), ..column }.label()
 }
 
+/// Returns the labels of the columns that `old` has and `new` lacks.
+pub(super) fn removed_columns(old: &Document, new: &Document) -> Vec<String> {
+    let labels = old.sink.columns().map(|column| label_in(new, old, column));
+    labels.filter(|label| new.sink.has_tables() && column_index(new, label).is_none()).collect()
+}
+
 fn column_index(document: &Document, label: &str) -> Option<usize> {
     document.sink.columns().position(|it| label.ends_with(it.name) && it.label() == label)
 }
@@ -171,6 +177,7 @@ impl Baseline {
             filled: ColumnSet::of(filled),
             table: (questions_intent && changes_table(old, new)).then(|| table_hash(old)),
             position: position_hash(old).filter(|old| questions_intent && position_hash(new) != Some(*old)),
+            may_filter: false,
         }
     }
 
@@ -201,12 +208,11 @@ impl Baseline {
             Some(output) => self.compare_records(document, output, waited, names, add),
             None => (),
         }
-        // A stricter filter also means fewer records.
-        let is_filter_accepted = |harm: &Harm| *harm == Harm::FewerRecords && accepted.contains(&Harm::Filtered);
-        findings.retain(|it| !accepted.contains(&it.harm) && !is_filter_accepted(&it.harm));
+        findings.retain(|it| !accepted.iter().any(|accepted| accepted.covers(&it.harm)));
         if findings.iter().any(|it| it.harm == Harm::Filtered || (it.harm == Harm::Rejections && it.is_final)) {
             findings.retain(|it| it.harm != Harm::FewerRecords);
         }
+        findings.retain(|it| !(self.may_filter && it.harm == Harm::Filtered));
         findings
     }
 

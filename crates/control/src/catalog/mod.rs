@@ -11,6 +11,7 @@
 
 mod baseline;
 mod diff;
+mod effects;
 mod listing;
 pub mod reconciler;
 mod removals;
@@ -29,8 +30,9 @@ pub use waves::{Activity, may_run_old_document};
 pub use crate::store_entry::{
     catalog::{Catalog, CatalogSync, ListDigest, NoVersion, Owner},
     changed_fields::ChangedFields,
+    harm::{Harm, HarmedFlows},
     history::{CatalogAction, EarlierVersion, Stamp, Version},
-    rollout::{Baseline, Harm, HarmedFlows, RecordCounts, Rollout, Wave, WaveKind},
+    rollout::{Baseline, RecordCounts, Rollout, UnapprovedEffects, Wave, WaveKind},
 };
 
 /// A catalog always tolerates this number of bad rows, removed flows or failed flows. Its other limits are

@@ -15,8 +15,9 @@ use tenure_flow_rules::supervisor::RECOVERY_PERIOD;
 use super::{
     FlowOutput, Harm, HarmedFlows, MIN_TOLERATED, Wave, WaveKind,
     baseline::{Finding, MIN_RECORDS_TIMEOUT, RESTART_TIMEOUT},
+    effects::{has_node, is_weaker},
 };
-use crate::{flow_status::FlowCondition, node::OVERLAP_TIMEOUT, store_entry::Desired};
+use crate::{cluster_state::ClusterState, flow_status::FlowCondition, node::OVERLAP_TIMEOUT, store_entry::Desired};
 
 pub(super) const FIRST_WAVE_SIZE: usize = 4;
 const MAX_WAVE_SIZE: usize = 256;
@@ -29,7 +30,7 @@ pub(super) const MAX_PARKED_FLOWS: usize = 512;
 /// A later wave of a new version fails if the change itself has harmed more than one in this many flows.
 const HARMED_ONE_IN: usize = 20;
 /// Maximum number of different harms that are reported for one wave.
-const MAX_LISTED_HARMS: usize = 10;
+pub(super) const MAX_LISTED_HARMS: usize = 10;
 /// How long to wait after a wave has been written before judging it. An earlier check might use a status report from
 /// before the change.
 pub(super) const EVALUATION_DELAY: Duration = Duration::from_secs(10);
@@ -116,6 +117,7 @@ pub(super) struct WaveCase<'a> {
     pub(super) waited: Duration,
     /// The harms that a user has approved.
     pub(super) accepted: &'a BTreeSet<Harm>,
+    pub(super) state: &'a ClusterState,
     pub(super) activity: &'a dyn Fn(&FlowId) -> Activity,
     pub(super) output: &'a dyn Fn(&FlowId) -> Option<FlowOutput>,
 }
@@ -163,6 +165,12 @@ impl Wave {
         let mut findings = baseline.map_or_else(Vec::new, |baseline| {
             baseline.compare(document, (case.output)(id).as_ref(), case.waited, &self.columns, case.accepted)
         });
+        let effects = [
+            (Harm::WeakerGuarantee, self.weakened.get(&index).is_some_and(|earlier| is_weaker(document, *earlier))),
+            (Harm::NoEligibleNode, self.unplaceable.contains(&index) && !has_node(document, case.state)),
+        ];
+        let effects = effects.into_iter().filter(|(harm, applies)| *applies && !case.accepted.contains(harm));
+        findings.extend(effects.map(|(harm, _)| Finding { harm, is_final: true }));
         let timeout = match (case.activity)(id) {
             Activity::Steady => return findings,
             // A flow that rejects every record counts as idle, but the rejections are the better explanation.

@@ -13,11 +13,12 @@ use tenure_document::{
 
 use super::{
     changed_fields::ChangedFields,
+    harm::Harm,
     history::{
         CatalogAction, EarlierVersion, MAX_CATALOG_EVENTS, MAX_EARLIER_BYTES, MAX_EARLIER_VERSIONS, Stamp, Stamped,
         Version, push_bounded,
     },
-    rollout::{Harm, Rollout, Wave, WaveKind},
+    rollout::{Rollout, UnapprovedEffects, Wave, WaveKind},
 };
 
 /// The stored definition of a catalog.
@@ -150,6 +151,9 @@ pub struct CatalogSync {
     /// Present until the catalog's current version has reached all flows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<Rollout>,
+    /// What the current version has changed although its rollout was lenient.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unapproved: Option<UnapprovedEffects>,
     /// Whether a user has paused the changes to existing flows.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
@@ -182,9 +186,22 @@ impl CatalogSync {
         self.retain_waves(|wave| !is_meant(wave));
         if let Some(rollout) = self.rollout.as_mut().filter(|_| kind != WaveKind::Rows) {
             rollout.has_passed_wave = true;
-            rollout.accepted.extend(harms.filter(|harm| *harm != Harm::Down));
+            rollout.accept(harms);
         }
         true
+    }
+
+    /// True if a script may expect to approve a wave that the lenient rollout has not stopped at. `None` stands for a
+    /// digest that the script has not found.
+    pub fn has_passed_unapproved(&self, digest: Option<ListDigest>) -> bool {
+        let is_meant = |own: ListDigest| digest.is_none_or(|digest| digest == own || digest.0 == !own.0);
+        self.unapproved.as_ref().is_some_and(|it| !it.effects.is_empty() && is_meant(it.digest))
+            && !self.waves().any(|wave| wave.has_failed)
+    }
+
+    /// Starts the rollout of a new version.
+    pub fn start_version(&mut self, rollout: Rollout) {
+        (self.rollout, self.unapproved) = (Some(rollout), None);
     }
 
     /// Records whether the catalog's next changes carry the flows' positions over. Such a request also shows that a
@@ -192,7 +209,7 @@ impl CatalogSync {
     pub fn keep_positions(&mut self, keep: bool) {
         (self.keeps_positions, self.keeps_positions_of) = (keep, BTreeSet::new());
         if let Some(rollout) = self.rollout.as_mut().filter(|_| keep) {
-            rollout.accepted.extend([Harm::OtherTable, Harm::OtherPosition]);
+            rollout.accept([Harm::OtherTable, Harm::OtherPosition]);
         }
     }
 
@@ -205,6 +222,7 @@ impl CatalogSync {
             }
         }
         self.retain_waves(|wave| wave.kind == WaveKind::Rows);
+        self.unapproved = None;
         (self.rollout, self.is_paused) = (Some(Rollout { skips_waves: true, restored, ..Rollout::default() }), false);
     }
 

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tenure_document::catalog::CatalogDocument;
 
-use super::rollout::HarmedFlows;
+use super::harm::HarmedFlows;
 
 /// Maximum length of a note, in characters.
 pub const MAX_NOTE_CHARS: usize = 200;

@@ -1,15 +1,20 @@
 //! The stored progress of a catalog's changes. A catalog changes running flows in groups, called waves.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tenure_document::{
+    flow::guarantees::Replay,
     id::{FlowId, Revision},
     token::Token,
 };
 use tenure_flow_rules::vitals::ColumnSet;
 
-use super::changed_fields::ChangedFields;
+use super::{
+    catalog::ListDigest,
+    changed_fields::ChangedFields,
+    harm::{Harm, HarmedFlows},
+};
 
 /// The state of a new version of a catalog that has not reached all flows yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -27,8 +32,42 @@ pub struct Rollout {
     pub flows: Option<usize>,
     /// Whether a wave of this version has passed or has been approved.
     pub has_passed_wave: bool,
-    /// The effects that a user has approved. They fail no further wave of this version.
-    pub accepted: BTreeSet<Harm>,
+    /// Whether the effects that the edit explains only cause a warning.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_lenient: bool,
+    /// The effects that a user has approved, and that release 0.4.0 knows.
+    pub(super) accepted: BTreeSet<Harm>,
+    /// The other approved effects.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) also_accepted: BTreeSet<Harm>,
+}
+
+impl Rollout {
+    /// Starts the rollout of a new version.
+    pub fn new(is_lenient: bool) -> Rollout {
+        Rollout { is_lenient, ..Rollout::default() }
+    }
+
+    /// Lets these harms fail no further wave of this version. Flows that are down cannot be accepted.
+    pub fn accept(&mut self, harms: impl IntoIterator<Item = Harm>) {
+        for harm in harms.into_iter().filter(|harm| *harm != Harm::Down) {
+            if harm.substitute().is_some() { &mut self.also_accepted } else { &mut self.accepted }.insert(harm);
+        }
+    }
+
+    /// Returns the harms that a user has approved.
+    pub fn accepted(&self) -> BTreeSet<Harm> {
+        &self.accepted | &self.also_accepted
+    }
+}
+
+/// What a version has changed without an approval.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnapprovedEffects {
+    /// Identifies the version's first wave, which a script may still approve.
+    pub digest: ListDigest,
+    /// The effects, which may be none.
+    pub effects: Vec<HarmedFlows>,
 }
 
 /// A group of running flows to which a catalog applies its changes at the same time.
@@ -59,6 +98,12 @@ pub struct Wave {
     /// such a harm, so any later harm of these flows is attributed to the change too.
     #[serde(default)]
     pub harmed_by_change: BTreeSet<usize>,
+    /// The earlier guarantee of each flow whose guarantee the change weakens, by the flow's index.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub weakened: BTreeMap<usize, Replay>,
+    /// The indexes of the flows whose new placement no node satisfies.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unplaceable: BTreeSet<usize>,
 }
 
 /// The origin of a wave's changes.
@@ -91,6 +136,9 @@ pub struct Baseline {
     /// A hash of the source of the flow's positions. It is set only if the change replaces that source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<u32>,
+    /// Whether the change has another filter, which may drop any share of the records.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_filter: bool,
 }
 
 /// What became of the records in one run of a flow.
@@ -104,84 +152,4 @@ pub struct RecordCounts {
     pub filtered: u64,
     /// The number of records that were dropped as repeats.
     pub repeated: u64,
-}
-
-/// A way in which a changed flow no longer stores what it stored before.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Harm {
-    /// The flow writes to another table. No record can show whether that table is the right one.
-    OtherTable,
-    /// The flow takes its positions from another field or topic, so it reads its feed again.
-    OtherPosition,
-    /// The flow rejects a much larger share of its records.
-    Rejections,
-    /// This column used to have values, and has none now or is no longer listed.
-    EmptyColumn(String),
-    /// The flow filters out a much larger share of its records.
-    Filtered,
-    /// The flow stores no records, or far fewer.
-    FewerRecords,
-    /// The flow is not running.
-    Down,
-}
-
-impl Harm {
-    /// Returns the name that the API uses for this kind of harm.
-    pub fn code(&self) -> &'static str {
-        match self {
-            Harm::OtherTable => "other_table",
-            Harm::OtherPosition => "other_position",
-            Harm::Rejections => "rejections",
-            Harm::EmptyColumn(_) => "empty_column",
-            Harm::Filtered => "filtered",
-            Harm::FewerRecords => "fewer_records",
-            Harm::Down => "down",
-        }
-    }
-
-    /// True if only the change can explain the harm. A feed may also go quiet or down on its own, and it then sends only
-    /// heartbeats, which are filtered out.
-    pub(crate) fn is_due_to_change(&self) -> bool {
-        match self {
-            Harm::OtherTable | Harm::OtherPosition | Harm::Rejections | Harm::EmptyColumn(_) => true,
-            Harm::Filtered | Harm::FewerRecords | Harm::Down => false,
-        }
-    }
-}
-
-/// The flows of a wave that have the same harm. It is displayed as a clause, such as `4 flows are not running`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HarmedFlows {
-    /// The harm.
-    pub harm: Harm,
-    /// The number of flows.
-    pub count: usize,
-    /// The first of the flows.
-    pub example: FlowId,
-}
-
-impl HarmedFlows {
-    /// Joins the clauses of a wave's harms.
-    pub fn summary(harms: &[HarmedFlows]) -> String {
-        Vec::from_iter(harms.iter().map(ToString::to_string)).join("; ")
-    }
-}
-
-impl fmt::Display for HarmedFlows {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (flows, s, are) = match self.count {
-            1 => ("1 flow".to_owned(), "s", "is"),
-            count => (format!("{count} flows"), "", "are"),
-        };
-        match &self.harm {
-            Harm::OtherTable => write!(f, "{flows} now write{s} to another table"),
-            Harm::OtherPosition => write!(f, "{flows} now use{s} another position, and may store records twice"),
-            Harm::Rejections => write!(f, "{flows} reject{s} far more records than before"),
-            Harm::EmptyColumn(name) => write!(f, "{flows} no longer fill{s} the column {name}"),
-            Harm::Filtered => write!(f, "{flows} filter{s} out far more records than before"),
-            Harm::FewerRecords => write!(f, "{flows} store{s} no records, or far fewer than before"),
-            Harm::Down => write!(f, "{flows} {are} not running"),
-        }
-    }
 }

@@ -50,6 +50,10 @@ pub struct CatalogDocument {
     /// Controls when a flow is removed after its row has disappeared. Default: `{ after: 10m, most: 5% }`.
     #[serde(default)]
     pub removals: RemovalPolicy,
+    /// Set `strict` to make every rollout that changes the table, removes a column or has a similar effect stop for an
+    /// approval. Default: such a rollout stops only if it is applied on a terminal, or with `--wait` or `--accept`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guard: Option<RolloutGuard>,
     /// Whether the catalog takes over an existing flow when a row produces the same ID. This applies only to flows that
     /// belong to no catalog. If `false`, such a row is reported as bad. Default: `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -68,6 +72,14 @@ pub struct CatalogDocument {
     /// matches, and a row that matches none is reported as bad. Default: `flow` is the complete template.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub templates: Vec<TemplateChoice>,
+}
+
+/// How a rollout treats the effects that an edit of the catalog explains.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RolloutGuard {
+    /// They need an approval.
+    Strict,
 }
 
 fn half_a_minute() -> Span {

@@ -2,7 +2,8 @@
 
 use tenure_control::{
     catalog::{
-        BadRow, Catalog, CatalogSync, EarlierVersion, Rollout, Stamp, reconciler::CatalogCommit, restored_fields,
+        BadRow, Catalog, CatalogAction, CatalogSync, EarlierVersion, Rollout, Stamp, reconciler::CatalogCommit,
+        restored_fields,
     },
     cluster_state::ClusterState,
     store_entry::Flow,
@@ -20,16 +21,15 @@ use super::{
     as_seen, encode, holds, join, keys, plans,
     requests::{self, FlowAsRead},
 };
-use crate::backend::{ApplyEffect, BackendError};
+use crate::backend::{ApplyEffect, BackendError, CatalogOptions};
 
 /// A request to store a catalog's document.
 #[derive(Clone, Copy)]
 pub struct CatalogUpdate<'a> {
     /// The document, with its secrets sealed.
     pub document: &'a CatalogDocument,
-    /// Whether the catalog's changes carry the flows' positions over. Otherwise, an earlier request stays in effect
-    /// unless the document [changes the flows](changes_flows).
-    pub keep: bool,
+    /// How the flows are changed.
+    pub options: &'a CatalogOptions,
     /// For a rollback, the version that it restores.
     pub restores: Option<&'a EarlierVersion>,
     /// Who makes the request.
@@ -38,8 +38,8 @@ pub struct CatalogUpdate<'a> {
 
 /// Returns the effect of applying a catalog document to the current state, and the transaction that applies it.
 pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(ApplyEffect, Txn), BackendError> {
-    let CatalogUpdate { document, keep, restores, stamp } = update;
-    let name = &document.catalog;
+    let CatalogUpdate { document, options, restores, stamp } = update;
+    let (name, keep) = (&document.catalog, options.keep_positions);
     check_applicable(state, document)?;
     let stored_sync = state.syncs.get(name).map(|sync| &sync.value);
     let mut sync = stored_sync.cloned().unwrap_or_default();
@@ -51,16 +51,30 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
             existing.replaced(document.clone(), &sync, stamp.clone(), restores.map(|it| it.version.number)),
         ),
     };
+    let is_strict = options.is_strict_for(document);
+    let with_options = |rollout: &mut Rollout| {
+        rollout.is_lenient &= !is_strict;
+        rollout.accept(options.accepted.iter().cloned());
+    };
+    let is_new = |harm| sync.rollout.as_ref().is_some_and(|rollout| !rollout.accepted().contains(harm));
+    if options.accepted.iter().any(is_new) && sync.waves().any(|wave| wave.has_failed) {
+        sync.record(CatalogAction::ApproveWave, stamp.clone());
+    }
     if effect == ApplyEffect::Unchanged && !keep {
-        return Ok((effect, guarded_txn(state, name)));
+        sync.rollout.iter_mut().for_each(with_options);
+        return Ok((
+            effect,
+            if stored_sync.is_some() { put_sync(state, name, Some(&sync)) } else { guarded_txn(state, name) },
+        ));
     }
     let is_changing = changes_flows(state, document);
     let stored = state.catalogs.get(name).map(|existing| &*existing.value);
     if let Some((stored, target)) = stored.zip(restores) {
         sync.start_rollback(restored_fields(stored, target));
-    } else if effect == ApplyEffect::Updated && is_changing {
-        sync.rollout = Some(Rollout::default());
+    } else if is_changing && (effect == ApplyEffect::Updated || effect == ApplyEffect::Created && is_strict) {
+        sync.start_version(Rollout::new(!is_strict));
     }
+    sync.rollout.iter_mut().for_each(with_options);
     if keep || is_changing {
         sync.keep_positions(keep);
     }
@@ -104,7 +118,9 @@ fn check_applicable(state: &ClusterState, document: &CatalogDocument) -> Result<
 /// would not.
 pub fn changes_flows(state: &ClusterState, new: &CatalogDocument) -> bool {
     match state.catalogs.get(&new.catalog).map(|stored| &stored.value.document) {
-        Some(old) => *old != CatalogDocument { every: old.every, removals: old.removals, ..new.clone() },
+        Some(old) => {
+            *old != CatalogDocument { every: old.every, removals: old.removals, guard: old.guard, ..new.clone() }
+        }
         None => new.adopt,
     }
 }

@@ -54,6 +54,7 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         line.error.iter().map(|why| ("error", format!("{}\nexisting flows are left unchanged", printable(why)))),
     );
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
+    facts.extend(view.effects.iter().map(|it| ("warning", format!("this version {}", printable(&it.detail)))));
     facts.extend(bad(&view.bad, MAX_LISTED));
     facts.extend(missing(view));
     facts.extend(view.removals.iter().map(|held| {
@@ -83,7 +84,7 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
     show::facts(&facts)
 }
 
-fn rollout(rollout: &RolloutView) -> String {
+pub(super) fn rollout(rollout: &RolloutView) -> String {
     let state = match rollout.state {
         RolloutState::Running => "running",
         RolloutState::Paused => "paused",

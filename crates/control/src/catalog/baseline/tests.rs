@@ -144,6 +144,18 @@ fn the_counters_of_the_run_before_the_change_do_not_count() {
 }
 
 #[test]
+fn a_new_filter_of_a_lenient_rollout_explains_filtered_records_but_not_silence() {
+    let before = Baseline::of(&run(1, 600, [600, 0, 0, 0]), &usual(), &usual(), false, &mut Vec::new());
+    let harms = |counts| {
+        let (baseline, after) = (Baseline { may_filter: true, ..before.clone() }, run(2, 20, counts));
+        Vec::from_iter(
+            baseline.compare(&usual(), Some(&after), after.lasted, &[], &BTreeSet::new()).into_iter().map(|it| it.harm),
+        )
+    };
+    assert_eq!([harms([0, 0, 20, 0]), harms([0; 4])], [vec![], vec![Harm::FewerRecords]]);
+}
+
+#[test]
 fn an_approved_filter_may_also_reduce_the_number_of_records() {
     let (before, after) = (run(1, 600, [600, 0, 0, 0]), run(2, 20, [0, 0, 20, 0]));
     assert_eq!(harms(before, &usual(), after, &[Harm::Filtered]), "");

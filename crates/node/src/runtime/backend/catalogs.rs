@@ -23,8 +23,9 @@ use tenure_system::keyring::Keyring;
 use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret};
 use crate::{
     backend::{
-        AppliedCatalog, ApplyEffect, BackendError, Caller, CatalogBackend, CatalogChange, CatalogPreview, HoldChange,
-        PruneSelection, PruneView, Rollback, backup::IMPORT_UNFINISHED, position_change, rollback_target,
+        AppliedCatalog, ApplyEffect, BackendError, Caller, CatalogBackend, CatalogChange, CatalogOptions,
+        CatalogPreview, HoldChange, PruneSelection, PruneView, Rollback, backup::IMPORT_UNFINISHED, position_change,
+        rollback_target,
     },
     read_model::ClusterSnapshot,
     records::{
@@ -45,23 +46,24 @@ impl CatalogBackend for ServerBackend {
         document: CatalogDocument,
         caller: Caller,
     ) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>> {
-        Box::pin(self.store_catalog(document, false, caller))
+        Box::pin(async move { self.store_catalog(document, &CatalogOptions::default(), caller).await })
     }
 
     fn apply_catalog_checked(
         &self,
         document: CatalogDocument,
-        keep: bool,
+        options: CatalogOptions,
         caller: Caller,
     ) -> BoxFuture<'_, Result<AppliedCatalog, BackendError>> {
         Box::pin(async move {
-            let (mut positions, mut positions_error) = (Vec::new(), None);
+            let (keep, (mut positions, mut effects, mut positions_error)) =
+                (options.keep_positions, Default::default());
             match self.may_change_flows(document.clone()).await {
                 Ok(false) if !keep => (),
                 Err(error) if !keep => positions_error = Some(error.to_string()),
                 Ok(_) | Err(_) => {
                     match self.world.timeout(POSITION_CHECK_TIMEOUT, self.check_catalog(document.clone(), keep)).await {
-                        Some(Ok(preview)) => positions = preview.positions,
+                        Some(Ok(preview)) => (positions, effects) = (preview.positions, preview.effects),
                         // A catalog can be applied while its source is down, or out of this server's reach.
                         Some(Err(BackendError::Unreadable(why))) => positions_error = Some(why),
                         Some(Err(error)) => return Err(error),
@@ -73,11 +75,11 @@ impl CatalogBackend for ServerBackend {
                 }
             }
             let name = document.catalog.clone();
-            let (effect, revision) = self.store_catalog(document, keep, caller).await?;
+            let (effect, revision) = self.store_catalog(document, &options, caller).await?;
             if keep {
                 self.carry_positions(&name).await?;
             }
-            Ok(AppliedCatalog { effect, revision, positions, positions_error })
+            Ok(AppliedCatalog { effect, revision, positions, positions_error, effects })
         })
     }
 
@@ -90,7 +92,12 @@ impl CatalogBackend for ServerBackend {
             self.check_nodes_can_read(&document)?;
             let keyring = self.keys.for_comparing().await?;
             keyring.seal(&mut document);
-            let update = CatalogUpdate { document: &document, keep, restores: None, stamp: &Stamp::default() };
+            let update = CatalogUpdate {
+                document: &document,
+                options: &CatalogOptions::keeping(keep),
+                restores: None,
+                stamp: &Stamp::default(),
+            };
             let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), update)?;
             let listing = self.lister.list(document.clone(), &keyring).await.map_err(BackendError::Unreadable)?;
             let snapshot = self.read_model.snapshot();
@@ -111,7 +118,7 @@ impl CatalogBackend for ServerBackend {
                 let change = position_change(&state.flows[id].value, new, is_kept)?;
                 positions.extend(change.map(|change| (id.clone(), change)));
             }
-            Ok(CatalogPreview { effect, changes, survey, samples, positions })
+            Ok(CatalogPreview { effect, changes, effects: survey.effects(state), survey, samples, positions })
         })
     }
 
@@ -140,8 +147,15 @@ impl CatalogBackend for ServerBackend {
                     return Ok(((None, Vec::new()), catalogs::guarded_txn(state, &name)));
                 };
                 let (document, restores) = (&target.document, Some(target.version.number));
-                let (_, txn) =
-                    catalogs::applied(state, CatalogUpdate { document, keep, restores: Some(target), stamp: &stamp })?;
+                let (_, txn) = catalogs::applied(
+                    state,
+                    CatalogUpdate {
+                        document,
+                        options: &CatalogOptions::keeping(keep),
+                        restores: Some(target),
+                        stamp: &stamp,
+                    },
+                )?;
                 Ok(((restores, FieldChange::between(&state.catalogs[&name].value.document, document)), txn))
             };
             let ((restores, changes), revision) = self.write(plan).await?;
@@ -210,13 +224,13 @@ impl ServerBackend {
     async fn store_catalog(
         &self,
         mut document: CatalogDocument,
-        keep: bool,
+        options: &CatalogOptions,
         caller: Caller,
     ) -> Result<(ApplyEffect, Revision), BackendError> {
         self.check_nodes_can_read(&document)?;
         self.seal(std::slice::from_mut(&mut document)).await?;
         let stamp = self.stamp(caller);
-        let update = CatalogUpdate { document: &document, keep, restores: None, stamp: &stamp };
+        let update = CatalogUpdate { document: &document, options, restores: None, stamp: &stamp };
         let plan = |snapshot: &ClusterSnapshot| {
             let (effect, txn) = catalogs::applied(snapshot.records(), update)?;
             let same = snapshot.records().catalogs.get(&document.catalog).filter(|_| txn.ops.is_empty());
@@ -330,6 +344,12 @@ fn changed(
             sync.is_paused = false;
             sync.record(CatalogAction::Resume, stamp.clone());
         }
+        CatalogChange::ApproveUnstopped if sync.has_passed_unapproved(None) => (),
+        CatalogChange::ApproveUnstopped => {
+            return Err(BackendError::Invalid(format!(
+                "the digest is missing; `tenure catalog show {name}` prints it"
+            )));
+        }
         CatalogChange::Approve(digest) => {
             let failed = status.into_iter().flat_map(|it| it.failed_wave.iter().chain(&it.earlier_failed_waves));
             let harms = failed.filter(|wave| wave.digest == digest).flat_map(|wave| &wave.harms);
@@ -339,7 +359,7 @@ fn changed(
                 }
             } else if sync.approve_wave(digest, harms.map(|it| it.harm.clone())) {
                 sync.record(CatalogAction::ApproveWave, stamp.clone());
-            } else {
+            } else if !sync.has_passed_unapproved(Some(digest)) {
                 let why = format!(
                     "{digest} does not match the changes of {name} that are waiting for approval; see `tenure \
                      catalog show {name}`"

@@ -69,8 +69,8 @@ async fn a_change_of_the_table_needs_only_one_approval() {
     let mut catalog = catalog(&node, subscription(&feeds, "{position}"), &["acme"; FLOWS]);
     apply(&node, &catalog, "");
     wait_until_steady(&node).await;
-    catalog["flow"]["sink"]["sqlite"]["table"] = json!("other");
-    apply(&node, &catalog, "");
+    (catalog["guard"], catalog["flow"]["sink"]["sqlite"]["table"]) = (json!("strict"), json!("other"));
+    assert!(apply(&node, &catalog, "").contains("--accept other_table"));
     let rollout = json!({ "state": "stopped", "flows": FLOWS, "changed": 4 });
     let view = shows(&node, "catalogs/c", json!({ "rollout": rollout, "held_changes": FLOWS - 4 })).await;
 
@@ -87,6 +87,56 @@ async fn a_change_of_the_table_needs_only_one_approval() {
     ]);
     assert_eq!(history(&node, &["action", "note"]), expected);
     assert_eq!(node.select("count(DISTINCT feed)", "other"), [FLOWS.to_string()]);
+}
+
+/// Starts a catalog whose flows need two waves.
+async fn five_steady_flows() -> (Node, FeedServer, Value) {
+    let (node, feeds) = (Node::start().await, FeedServer::start(&FeedPlan::new(5)).expect("a feed server"));
+    let catalog = catalog(&node, subscription(&feeds, "{position}"), &["acme"; 5]);
+    apply(&node, &catalog, "");
+    wait_until_steady(&node).await;
+    (node, feeds, catalog)
+}
+
+#[tokio::test]
+async fn a_script_can_change_the_table_the_columns_and_the_filter_without_an_approval() {
+    let (node, _feeds, mut catalog) = five_steady_flows().await;
+    prints(&node, "catalog approve c null", 1, &["the digest is missing"]);
+    let flow = &mut catalog["flow"];
+    (flow["sink"]["sqlite"]["table"], flow["sink"]["sqlite"]["columns"]) = (json!("other"), json!({ "feed": "/feed" }));
+    flow["codec"]["ndjson"]["where"] = json!({ "/feed": "f004" });
+    let output = apply(&node, &catalog, "");
+    let effects =
+        ["gives 5 flows another table", "removes the column seq from 5 flows", "gives 5 flows another filter"];
+    assert!(effects.iter().all(|effect| output.contains(effect)) && output.contains("does not stop"), "{output}");
+    let wave = shows(&node, "catalogs/c", json!({ "to_change": 1 })).await["pending_wave"]["digest"].take();
+
+    shows(&node, "catalogs/c", json!({ "rollout": null, "to_change": 0 })).await;
+    assert_eq!(history(&node, &["action"]), json!([["rollout_finished"], ["applied"], ["applied"]]));
+    prints(&node, "catalog show c", 0, &effects);
+    prints(&node, &format!("catalog approve c {}", wave.as_str().expect("a digest")), 0, &["approved"]);
+    prints(&node, "catalog approve c null", 0, &["approved"]);
+    prints(&node, "catalog approve c 7f3a91c2", 4, &["does not match"]);
+}
+
+#[tokio::test]
+async fn apply_with_wait_fails_for_a_weaker_guarantee_or_a_lack_of_nodes_until_they_are_accepted() {
+    let (node, feeds, mut catalog) = five_steady_flows().await;
+    catalog["flow"]["source"] = subscription(&feeds, "now");
+    catalog["flow"]["placement"] = json!({ "require": { "zone": "nowhere" } });
+    node.write("document.json", catalog.to_string());
+    let harms = json_of(&node, "apply -f document.json --dry-run")["catalogs"][0]["effects"].take();
+    assert_eq!([&harms[0]["harm"], &harms[1]["harm"]], ["weaker_guarantee", "no_eligible_node"]);
+    let stop = ["the rollout of c has stopped", "4 flows now have a weaker guarantee", "labels that no node has"];
+    prints(&node, "apply -f document.json --wait", 1, &stop);
+    shows(&node, "catalogs/c", json!({ "held_changes": 1 })).await;
+
+    catalog["flow"]["placement"] = json!({});
+    prints(&node, "apply -f document.json --accept down", 2, &["not a harm that can be accepted"]);
+    let output = apply(&node, &catalog, "--wait --accept weaker_guarantee");
+    assert!(!output.contains("warning: the edit"), "{output}");
+    let view = json_of(&node, "catalog show c");
+    assert_eq!((&view["rollout"], &view["version"]), (&Value::Null, &json!(3)));
 }
 
 #[tokio::test]

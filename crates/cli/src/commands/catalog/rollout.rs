@@ -1,0 +1,119 @@
+//! The options of `tenure apply` that concern the rollout of a catalog.
+
+use std::{
+    io::{self, IsTerminal},
+    time::{Duration, Instant},
+};
+
+use indicatif::ProgressBar;
+use tenure_api::views::{CatalogView, EffectApproval, EffectView, RolloutState};
+use tenure_control::catalog::Harm;
+
+use super::{Applied, POLL_INTERVAL, READ_TIMEOUT, output};
+use crate::commands::{
+    client::Client,
+    failure::{Failure, note, warning},
+    show,
+};
+
+/// How long the flows of a wave that had failed before the edit have to show that the edit has fixed them.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the coordinator has to continue a stopped rollout after `--accept`.
+const APPROVAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The options for the catalogs among the documents.
+#[derive(clap::Args, Default)]
+pub(in crate::commands) struct RolloutOptions {
+    /// Wait until each catalog's edit has reached all flows, and fail if its rollout stops. The effects of the edit
+    /// then need an approval, as with `guard: strict`.
+    #[arg(long, conflicts_with = "dry_run")]
+    pub(in crate::commands) wait: bool,
+    /// Approve this effect of a catalog's edit in advance, such as other_table, filtered or empty_column:NAME. Any other
+    /// effect then needs an approval. Can be repeated.
+    #[arg(long, value_name = "HARM", value_delimiter = ',')]
+    accept: Vec<Harm>,
+}
+
+impl RolloutOptions {
+    /// Returns the query parameter that asks for approvals, unless the command runs in a script that predates them.
+    pub(super) fn guard(&self) -> Option<(&'static str, String)> {
+        (self.wait || io::stdin().is_terminal() && io::stderr().is_terminal()).then(|| ("guard", "strict".to_owned()))
+    }
+
+    /// Returns the other query parameters.
+    pub(super) fn query(&self) -> Vec<(&'static str, String)> {
+        let accepted = Vec::from_iter(self.accept.iter().map(Harm::argument));
+        Vec::from_iter((!accepted.is_empty()).then(|| ("accept", accepted.join(","))))
+    }
+
+    /// Waits until the catalog's version has reached all flows, and updates its status.
+    pub(in crate::commands) async fn wait_for(&self, client: &Client, applied: &mut Applied) -> Result<(), Failure> {
+        let (name, spinner, began) = (applied.outcome.name.clone(), ProgressBar::new_spinner(), Instant::now());
+        let is_edit = applied.outcome.outcome != "unchanged";
+        let (mut may_recover, patience) = (true, if is_edit { RECOVERY_TIMEOUT } else { APPROVAL_TIMEOUT });
+        let (mut readable_at, version) = (began, applied.status.as_ref().and_then(|line| line.version));
+        let waited = loop {
+            let view: CatalogView = match client.get(&["v1", "catalogs", &name], &[]).await {
+                Ok(view) => view,
+                Err(Failure::Unavailable(_)) if readable_at.elapsed() < READ_TIMEOUT => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                Err(failure) => break Err(failure),
+            };
+            applied.status = Some(view.line.clone());
+            if view.line.version != version {
+                break Err(stopped(&name, "a rollback or another edit has replaced this version"));
+            }
+            let Some(rollout) = &view.line.rollout else {
+                let is_held = view.line.held_changes > 0 && is_edit;
+                break if is_held {
+                    Err(stopped(&name, "an earlier wave has failed, and holds the changes"))
+                } else {
+                    Ok(())
+                };
+            };
+            may_recover &= rollout.state == RolloutState::Stopped && began.elapsed() < patience;
+            match (rollout.state, &view.line.error) {
+                (RolloutState::Paused, _) => break Err(stopped(&name, "the catalog is paused")),
+                (RolloutState::Stopped, _) if !may_recover && view.failed_wave.is_some() => {
+                    break Err(stopped(&name, view.line.wave_failure.as_deref().unwrap_or("a wave has failed")));
+                }
+                (_, Some(why)) if readable_at.elapsed() > READ_TIMEOUT => break Err(stopped(&name, why)),
+                (_, Some(_)) => (),
+                (_, None) => readable_at = Instant::now(),
+            }
+            spinner.set_message(format!("{name}: {}", output::rollout(rollout)));
+            spinner.tick();
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        spinner.finish_and_clear();
+        waited
+    }
+}
+
+fn stopped(name: &str, why: &str) -> Failure {
+    Failure::failed(format!(
+        "the rollout of {name} has stopped: {}\n  `tenure catalog show {name}` shows the flows, and how to continue",
+        show::printable(why)
+    ))
+}
+
+/// Says how the rollout treats each effect of the edit that the user has not approved.
+pub(super) fn warn_of_effects(name: &str, effects: &[EffectView]) {
+    let unapproved = || effects.iter().filter(|it| it.approval != EffectApproval::Given);
+    for EffectView { detail, example, .. } in unapproved() {
+        warning(&format!("the edit of {name} {}; see {example}", show::printable(detail)));
+    }
+    let harms = show::printable(&Vec::from_iter(unapproved().map(|it| it.harm.as_str())).join(","));
+    match unapproved().next().map(|it| it.approval) {
+        Some(EffectApproval::Needed) => note(&format!(
+            "the rollout stops if its first wave shows this and further flows are left; if you intend it, apply with \
+             --accept {harms}"
+        )),
+        Some(_) => {
+            note("the rollout does not stop for this; to require an approval, set `guard: strict` in the catalog")
+        }
+        None => (),
+    }
+}
