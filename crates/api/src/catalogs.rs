@@ -40,6 +40,9 @@ pub(crate) struct PutQuery {
     /// The harms that are approved in advance, separated by commas, such as `other_table,empty_column:price`. This
     /// implies `guard=strict`. If the document is unchanged, it applies to the rollout that is in progress.
     accept: Option<String>,
+    /// Apply the document even if it is a version that was rolled back. Otherwise the response is 409.
+    #[serde(default)]
+    force: bool,
     /// Why the catalog is changed, in up to 200 characters. The history keeps it with the name of the API token.
     #[expect(dead_code, reason = "`By` reads the note, and this field makes the query accept it")]
     note: Option<String>,
@@ -121,7 +124,8 @@ pub(crate) async fn put(
     }
     let accepted = query.accept.iter().flat_map(|list| list.split(',')).map(str::parse).collect::<Result<_, _>>();
     let accepted = accepted.map_err(|why: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", why))?;
-    let options = CatalogOptions { keep_positions: query.keep_positions, guard: query.guard, accepted };
+    let options =
+        CatalogOptions { keep_positions: query.keep_positions, guard: query.guard, accepted, force: query.force };
     let (catalogs, is_strict) = (app.backend.catalogs()?, options.is_strict_for(&document));
     let effects;
     let (effect, revision, positions, positions_error, preview) = if query.dry_run {

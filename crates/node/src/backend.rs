@@ -341,12 +341,14 @@ pub struct CatalogOptions {
     pub guard: Option<RolloutGuard>,
     /// The harms that are approved in advance.
     pub accepted: Vec<Harm>,
+    /// Whether the document may be one that was rolled back.
+    pub force: bool,
 }
 
 impl CatalogOptions {
-    /// Returns the options of a request that can only carry the positions over.
+    /// Returns the options of a preview or a rollback.
     pub fn keeping(keep_positions: bool) -> CatalogOptions {
-        CatalogOptions { keep_positions, ..CatalogOptions::default() }
+        CatalogOptions { keep_positions, force: true, ..CatalogOptions::default() }
     }
 
     /// True if the effects of an edit need an approval.

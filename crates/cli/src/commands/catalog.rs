@@ -234,7 +234,9 @@ pub(super) async fn apply(
         Err(Failure::Usage(_)) if rollout.guard().is_some() => put(None).await,
         outcome => outcome,
     };
-    let outcome = outcome.map_err(|failure| failure.if_unsupported_before("0.5.0", "accept"))?;
+    let too_old =
+        |failure: Failure| failure.if_unsupported_before("0.5.0", "accept").if_unsupported_before("0.5.0", "force");
+    let outcome = outcome.map_err(too_old)?;
     let status = if dry_run { None } else { Some(after_read(client, name).await?) };
     Ok(Applied { outcome, status })
 }

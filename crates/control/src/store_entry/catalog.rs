@@ -84,6 +84,14 @@ impl Catalog {
         Catalog { document, forget: false, version, earlier, needs_release: None }
     }
 
+    /// Returns the number of the version with this document, if a rollback has ended its latest use.
+    pub fn rolled_back(&self, document: &CatalogDocument) -> Option<u64> {
+        let at = self.earlier.iter().rposition(|it| it.document == *document).filter(|_| self.document != *document)?;
+        let (own, next) =
+            (self.earlier[at].version.number, self.earlier.get(at + 1).map_or(&self.version, |it| &it.version));
+        (next.number == own + 1 && next.restores.is_some()).then_some(own)
+    }
+
     /// Returns the version that a rollback restores, or `None` if the catalog already has that document. Without `to`,
     /// this is the last version that has reached all flows.
     ///
@@ -339,6 +347,15 @@ mod tests {
         let bad = apply(&Catalog::new(document("good"), None), "bad", true);
         let restored = bad.replaced(document("good"), &CatalogSync::default(), Stamp::default(), Some(1));
         assert_eq!([None, Some(1), Some(2)].map(|to| target(&restored, to)), [Ok(None), Ok(None), Ok(Some(2))]);
+    }
+
+    #[test]
+    fn a_version_counts_as_rolled_back_until_it_is_applied_again() {
+        let bad = apply(&Catalog::new(document("good"), None), "bad", true);
+        let later =
+            apply(&bad.replaced(document("good"), &CatalogSync::default(), Stamp::default(), Some(1)), "new", true);
+        assert_eq!(["bad", "good", "new"].map(|text| later.rolled_back(&document(text))), [Some(2), None, None]);
+        assert_eq!(apply(&apply(&later, "bad", true), "new", true).rolled_back(&document("bad")), None);
     }
 
     #[test]

@@ -41,6 +41,13 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
     let CatalogUpdate { document, options, restores, stamp } = update;
     let (name, keep) = (&document.catalog, options.keep_positions);
     check_applicable(state, document)?;
+    if let Some(version) =
+        state.catalogs.get(name).and_then(|it| it.value.rolled_back(document)).filter(|_| !options.force)
+    {
+        return Err(BackendError::WrongState(format!(
+            "this document is version {version} of {name}, which was rolled back; correct it, or apply it with --force"
+        )));
+    }
     let stored_sync = state.syncs.get(name).map(|sync| &sync.value);
     let mut sync = stored_sync.cloned().unwrap_or_default();
     let (effect, catalog) = match state.catalogs.get(name).map(|existing| &*existing.value) {

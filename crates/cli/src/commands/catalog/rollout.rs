@@ -32,6 +32,9 @@ pub(in crate::commands) struct RolloutOptions {
     /// effect then needs an approval. Can be repeated.
     #[arg(long, value_name = "HARM", value_delimiter = ',')]
     accept: Vec<Harm>,
+    /// Apply a catalog even if it is a version that was rolled back.
+    #[arg(long)]
+    force: bool,
 }
 
 impl RolloutOptions {
@@ -43,7 +46,8 @@ impl RolloutOptions {
     /// Returns the other query parameters.
     pub(super) fn query(&self) -> Vec<(&'static str, String)> {
         let accepted = Vec::from_iter(self.accept.iter().map(Harm::argument));
-        Vec::from_iter((!accepted.is_empty()).then(|| ("accept", accepted.join(","))))
+        let accept = (!accepted.is_empty()).then(|| ("accept", accepted.join(",")));
+        accept.into_iter().chain(self.force.then(|| ("force", "true".to_owned()))).collect()
     }
 
     /// Waits until the catalog's version has reached all flows, and updates its status.

@@ -107,8 +107,12 @@ impl CatalogBackend for ServerBackend {
             let earlier = state.syncs.get(&document.catalog).filter(|_| !catalogs::changes_flows(state, &document));
             let stored = state.catalogs.get(&document.catalog);
             let changes = stored.map(|it| FieldChange::between(&it.value.document, &document)).unwrap_or_default();
+            let rolled_back = stored.and_then(|it| it.value.rolled_back(&document));
             let owner = Owner { catalog: document.catalog, created };
-            let survey = Survey::of(listing, &owner, document.adopt, state);
+            let mut survey = Survey::of(listing, &owner, document.adopt, state);
+            let needs_force =
+                |version| format!("this is version {version}, which was rolled back; applying it needs --force");
+            survey.notices.extend(rolled_back.map(needs_force));
             let mut positions = Vec::new();
             let uncarried =
                 uncarried_flows(state, &owner.catalog).filter(|id| keep && !survey.changed.contains_key(*id));

@@ -154,12 +154,16 @@ async fn a_repeated_rollback_changes_nothing_unless_it_names_another_version() {
     assert_eq!(json!([done["outcome"], done["restores"], done["status"]["version"]]), json!(["rolled_back", 2, 4]));
     assert_eq!(done["changes"], json!([{ "field": "flow.labels.zone", "old": "three", "new": "two" }]));
     prints(&node, "catalog rollback c", 0, &["c already has the document"]);
+    prints(&node, "catalog check document.json", 0, &["applying it needs --force"]);
+    prints(&node, "apply -f document.json", 4, &["version 3 of c, which was rolled back", "--force"]);
     prints(&node, "catalog rollback c --to 9", 4, &["c has no version 9"]);
     assert_rolled_out(&node, 4, "two").await;
 
     prints(&node, "catalog pause c", 0, &[]);
     prints(&node, "catalog rollback c --to 1", 0, &["c is returning to version 1", "c has version 5"]);
     assert_rolled_out(&node, 5, "one").await;
+    apply(&node, &in_zone(&node, "three"), "--force --wait");
+    assert_rolled_out(&node, 6, "three").await;
 
     // A new catalog does not inherit the versions of a removed one with the same name.
     prints(&node, "catalog rm c", 0, &[]);
