@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::{Method, header::CONTENT_TYPE};
 use serde::Serialize;
-use tenure_api::views::{ApplyView, CatalogLine, OutcomeView, PositionChangeView, ReachedView};
+use tenure_api::views::{ApplyView, CatalogLine, CatalogPage, OutcomeView, PositionChangeView, ReachedView};
 use tenure_node::documents::{LoadedDocuments, LoadedFlow};
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
     client::Client,
     confirm::Confirm,
     diff,
-    failure::{Failure, Failures, error, note},
+    failure::{Failure, Failures, error, note, warning},
     flow::holds,
     format::Format,
     machines,
@@ -59,7 +59,8 @@ pub(super) struct Apply {
     /// Files or directories with flow and catalog documents, or - for standard input. Can be repeated.
     #[arg(short = 'f', long = "file", required = true, num_args = 1.., value_name = "FILE|DIR|-")]
     files: Vec<String>,
-    /// Also remove every flow that is not in the files. Flows that belong to a catalog or a transfer are kept.
+    /// Also remove every flow that is not in the files. Flows that belong to a catalog or a transfer are kept, and a
+    /// catalog that is not in the files causes a warning.
     #[arg(long)]
     prune: bool,
     /// Show the old and new value of each changed field, and the consequences, without changing anything.
@@ -83,6 +84,9 @@ struct ApplyResult {
     #[serde(flatten)]
     view: ApplyView,
     removed: Vec<String>,
+    /// The catalogs that `--prune` has kept although no file has them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    catalogs_without_file: Vec<String>,
     dry_run: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     catalogs: Vec<catalog::Applied>,
@@ -244,6 +248,18 @@ impl Apply {
 
     /// Removes the flows that are not in the files. A failed removal does not stop the others.
     async fn remove(&self, client: &Client, all: &LoadedDocuments, done: &mut ApplyResult) -> Result<(), Failure> {
+        let page: CatalogPage = client.get(&["v1", "catalogs"], &[]).await?;
+        let has_file = |name: &str| all.catalogs.iter().any(|found| found.document.catalog.as_str() == name);
+        for CatalogLine { name, flows, .. } in
+            page.catalogs.into_iter().filter(|it| !it.removing && !has_file(&it.name))
+        {
+            let flows = show::count(flows, "flow");
+            warning(&format!(
+                "the catalog {name} is in none of the files, and is kept with its {flows}; to remove them, run `tenure \
+                 catalog rm {name} --with-flows`"
+            ));
+            done.catalogs_without_file.push(name);
+        }
         let kept: BTreeSet<&str> = all.flows.iter().map(|f| f.spec.id.as_str()).collect();
         let (_, flows) = client.flows(&[]).await?;
         let unowned =

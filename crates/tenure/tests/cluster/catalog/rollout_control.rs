@@ -140,6 +140,16 @@ async fn apply_with_wait_fails_for_a_weaker_guarantee_or_a_lack_of_nodes_until_t
 }
 
 #[tokio::test]
+async fn prune_names_a_catalog_whose_file_is_gone() {
+    let node = Node::start().await;
+    let mut catalog = in_zone(&node, "one");
+    assert!(!apply(&node, &catalog, "--prune").contains("warning"));
+    (catalog["catalog"], catalog["flow"]["id"]) = (json!("d"), json!("d.${feed}"));
+    let output = apply(&node, &catalog, "--prune");
+    assert!(output.contains("the catalog c is in none of the files, and is kept with its 1 flow"), "{output}");
+}
+
+#[tokio::test]
 async fn a_repeated_rollback_changes_nothing_unless_it_names_another_version() {
     let node = Node::start().await;
     for (version, zone) in [(1, "one"), (2, "two"), (3, "three")] {
