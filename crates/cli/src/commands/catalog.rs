@@ -58,7 +58,7 @@ pub(super) enum Catalog {
     },
     /// Preview a catalog: a server reads its rows and reports what would change, without changing anything.
     ///
-    /// The command fails if the rows cannot be used, or if a table lacks columns that the flows would not add.
+    /// The command fails if the rows cannot be used, if every row is bad, or if a table lacks columns that the flows would not add.
     Check {
         /// Files or directories with catalog documents, or - for standard input.
         #[arg(required = true, value_name = "FILE")]
@@ -204,6 +204,11 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
             }
         }
         let diff = checked.outcome.preview.as_ref().and_then(|preview| preview.diff.as_ref());
+        let preview = checked.outcome.preview.as_ref().filter(|_| checked.is_ok());
+        if preview.is_some_and(|it| it.rows > 0 && it.bad.len() >= it.rows) {
+            error(&format!("every row of {} is bad; correct the template or the rows", checked.outcome.name));
+            is_ok = false;
+        }
         is_ok &= checked.is_ok() && !diff.is_some_and(diff::has_unusable_table);
     }
     if is_ok { Ok(()) } else { Err(Failure::Reported(1)) }

@@ -150,6 +150,13 @@ async fn prune_names_a_catalog_whose_file_is_gone() {
 }
 
 #[tokio::test]
+async fn catalog_check_fails_if_every_row_is_bad() {
+    let node = Node::start().await;
+    node.write("document.json", in_zone(&node, "${zone}").to_string());
+    prints(&node, "catalog check document.json", 1, &["every row of c is bad"]);
+}
+
+#[tokio::test]
 async fn a_repeated_rollback_changes_nothing_unless_it_names_another_version() {
     let node = Node::start().await;
     for (version, zone) in [(1, "one"), (2, "two"), (3, "three")] {
