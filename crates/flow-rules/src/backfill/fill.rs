@@ -15,8 +15,6 @@ const TIME_PROBES: [i128; 5] = [10_000, 80_000, 640_000, 5_120_000, 86_400_000];
 const NUMBER_PROBES: [i128; 5] = [1, 1 << 10, 1 << 20, 1 << 30, 1 << 40];
 /// A probe that fails this many times in a row is given up, because the API may refuse such a distant value.
 const MAX_PROBE_FAILURES: u32 = 5;
-/// Maximum number of runs of absent numbers that the progress lists. Further runs are merged with the last one.
-const MAX_ABSENT_RUNS: usize = 16;
 
 /// What the pages so far have shown about a flow's history.
 #[derive(Clone, Copy, Default, Debug)]
@@ -133,25 +131,21 @@ impl Fill {
     /// Notes the feed's numbers in the stored rows of a page, before [`Fill::note_page`]. They show the holes in a history
     /// that is read by time. `None` means that the page has records whose numbers are unknown.
     pub fn note_numbers(&mut self, numbers: Option<&[u64]>) {
-        let BackfillProgress { absent, lacking: lacking @ Some(_), is_timed: true, .. } = &mut self.progress else {
-            return;
-        };
-        let Some(numbers) = numbers else { return (*lacking, *absent) = Default::default() };
-        for number in numbers.iter().copied() {
-            let Some(at) = absent.iter().position(|(first, last)| (*first..=*last).contains(&number)) else { continue };
-            let (first, last) = absent[at];
-            let rest = [(first < number).then(|| (first, number - 1)), (number < last).then(|| (number + 1, last))];
-            absent.splice(at..=at, rest.into_iter().flatten());
+        match numbers {
+            _ if !self.progress.is_timed => (),
+            Some(numbers) => self.progress.subtract(numbers.iter().copied()),
+            None => self.progress.expect(None),
         }
-        if let Some(&(_, last)) = absent.last().filter(|_| absent.len() > MAX_ABSENT_RUNS) {
-            absent.truncate(MAX_ABSENT_RUNS);
-            absent[MAX_ABSENT_RUNS - 1].1 = last;
-        }
-        *lacking = Some(absent.iter().map(|(first, last)| last - first + 1).sum());
     }
 
     /// Notes the points of all records in the response to [`Fill::request`], in any order.
     pub fn note_page(&mut self, mut page: Vec<String>, scale: HistoryScale<'_>) -> AfterHistoryPage {
+        if !self.progress.is_timed {
+            // Even a page from which paging does not continue has stored its records.
+            let (low, high) = self.request(scale).kept;
+            let kept = low.parse().unwrap_or(0)..=high.parse().unwrap_or(u64::MAX);
+            self.progress.subtract(page.iter().filter_map(|point| point.parse().ok()).filter(|it| kept.contains(it)));
+        }
         let known = self.progress.clone();
         let range = Range { scale, progress: &known };
         page.sort_by(|point, other| range.order(point, other));
@@ -171,7 +165,7 @@ impl Fill {
         };
         let new = &page[page.partition_point(|point| !is_new(point))..];
         let Some(furthest) = new.last() else { return self.stall(page.len(), range) };
-        self.count(new, range);
+        self.progress.records += new.partition_point(|point| range.order(point, &range.outer_end()).is_le()) as u64;
         self.previous = page.iter().rfind(|point| range.order(point, furthest).is_lt()).cloned();
         self.progress.reached = Some(furthest.clone());
         (self.cursor, self.is_stalled) = (self.traits.cursor(), false);
@@ -258,20 +252,6 @@ impl Fill {
         let outer = if range.sign() > 0 { range.outer_end() } else { range.outer_start() };
         let is_below = |end: &str| range.scale.compare(newest, end).is_some_and(Ordering::is_lt);
         is_below(&outer) && !is_below(&range.progress.to) && self.earlier_newest.as_deref() != Some(newest)
-    }
-
-    fn count(&mut self, new: &[String], range: Range<'_>) {
-        let inside = &new[..new.partition_point(|point| range.order(point, &range.outer_end()).is_le())];
-        self.progress.records += inside.len() as u64;
-        if range.progress.is_timed {
-            return;
-        }
-        // The ends of a gap are stored already, but those of a user's range are not.
-        let ends = [&range.progress.from, &range.progress.to].into_iter().filter(|_| range.progress.request.is_none());
-        let ends = ends.chain(&range.progress.floor);
-        let is_between = |same: &&[String]| ends.clone().all(|end| range.order(&same[0], end).is_ne());
-        let numbers = inside.chunk_by(|point, next| range.order(point, next).is_eq()).filter(is_between).count();
-        self.progress.lacking = self.progress.lacking.map(|lacking| lacking.saturating_sub(numbers as u64));
     }
 
     fn end_pass(&mut self, has_reached_end: bool, range: Range<'_>) -> AfterHistoryPage {

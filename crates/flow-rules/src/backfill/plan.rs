@@ -1,6 +1,6 @@
 //! Selects the gaps that a flow must fill, and their ranges.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use tenure_document::{
     flow::spec::{BackfillDirection, BackfillSettings},
@@ -10,8 +10,7 @@ use tenure_document::{
 
 use super::HistoryScale;
 use crate::gap::{
-    BackfillProgress, BackfillRequest, Gap, GapKey, GapRecords, MAX_GAPS_PER_FLOW, Shortfall, SinkTime,
-    position_distance, reasons,
+    BackfillProgress, BackfillRequest, Gap, GapKey, GapRecords, MAX_GAPS_PER_FLOW, Shortfall, SinkTime, reasons,
 };
 
 /// For how long after a gap a history that ends too early is asked again, and an incomplete backfill causes a warning.
@@ -74,14 +73,17 @@ pub fn retry_delay(attempts: u32) -> Duration {
 
 /// Returns the progress of a range that a user has chosen, before its first page.
 pub fn first_progress(scale: HistoryScale<'_>, request: &BackfillRequest) -> BackfillProgress {
-    let count = position_distance(&request.from, &request.to).and_then(|distance| u64::try_from(distance + 1).ok());
-    BackfillProgress {
-        lacking: count.filter(|_| !scale.settings.is_timed() && is_consecutive(scale)),
-        from: request.from.clone(),
-        to: request.to.clone(),
-        request: Some(request.id),
-        ..blank(scale.settings)
-    }
+    let (from, to) = (request.from.clone(), request.to.clone());
+    let numbers = from.parse().ok().zip(to.parse::<u64>().ok().and_then(|to| to.checked_add(1)));
+    let mut progress = BackfillProgress { from, to, request: Some(request.id), ..blank(scale.settings) };
+    progress.expect(numbers.map(|(start, end)| start..end).filter(|_| !progress.is_timed && is_consecutive(scale)));
+    progress
+}
+
+/// Returns the numbers between two positions.
+fn between(before: &str, after: &str) -> Option<Range<u64>> {
+    let (start, end) = (before.parse::<u64>().ok()?.checked_add(1)?, after.parse().ok()?);
+    (start <= end).then_some(start..end)
 }
 
 fn is_consecutive(scale: HistoryScale<'_>) -> bool {
@@ -178,14 +180,12 @@ impl BackfillSituation<'_> {
     fn range_of(&self, index: usize, scale: HistoryScale<'_>, blank: &BackfillProgress) -> Option<BackfillProgress> {
         let gap = &self.gaps[index];
         let mut progress = BackfillProgress { extent: gap.extent(blank.is_timed), ..blank.clone() };
+        let is_counted = |numbers: &Range<u64>| Some(numbers.end - numbers.start) == gap.missing_beneath();
         if blank.is_timed {
             (progress.from, progress.to) = (self.first_time(index).to_string(), self.last_time(index).to_string());
-            let [before, after] =
-                [&gap.position_before, &gap.position_after].map(|it| it.as_ref()?.parse::<u64>().ok());
-            let run = before.zip(after).and_then(|(before, after)| before.checked_add(1).zip(after.checked_sub(1)));
-            let count = run.and_then(|(first, last)| Some(last.checked_sub(first)? + 1));
-            progress.lacking = count.filter(|_| count == gap.missing_beneath() && !has_merged_losses(gap));
-            progress.absent.extend(run.filter(|_| progress.lacking.is_some()));
+            let ends =
+                gap.position_before.as_ref().zip(gap.position_after.as_ref()).filter(|_| !has_merged_losses(gap));
+            progress.expect(ends.and_then(|(before, after)| between(before, after)).filter(is_counted));
             return Some(progress);
         }
         let Some(from) = self.first_position(index) else {
@@ -196,8 +196,7 @@ impl BackfillSituation<'_> {
         if scale.compare(from, to).is_none_or(|order| order.is_gt()) {
             (progress.is_finished, progress.shortfall) = (true, Some(Shortfall::NoRange));
         }
-        let between = position_distance(from, to).and_then(|distance| u64::try_from(distance - 1).ok());
-        progress.lacking = between.filter(|_| is_consecutive(scale) || between == gap.missing_beneath());
+        progress.expect(between(from, to).filter(|numbers| is_consecutive(scale) || is_counted(numbers)));
         Some(progress)
     }
 

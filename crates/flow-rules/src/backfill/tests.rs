@@ -84,6 +84,12 @@ impl Api {
         })
     }
 
+    fn numbered(&self, from: u64, to: u64) -> BackfillProgress {
+        let mut progress = self.range(from, to);
+        progress.expect(Some(from + 1..to));
+        progress
+    }
+
     fn range(&self, from: u64, to: u64) -> BackfillProgress {
         BackfillProgress {
             from: from.to_string(),
@@ -152,7 +158,7 @@ proptest! {
 fn a_history_that_starts_too_late_supplies_what_it_has() {
     for is_forward in [true, false] {
         let (api, mut stored) = (Api::of(20..60, is_forward), BTreeSet::new());
-        let progress = api.fill(BackfillProgress { lacking: Some(29), ..api.range(10, 40) }, usize::MAX, &mut stored);
+        let progress = api.fill(api.numbered(10, 40), usize::MAX, &mut stored);
         assert_eq!((progress.is_finished, progress.shortfall), (true, Some(Shortfall::StartsTooLate)));
         assert_eq!(progress.lacking, Some(9));
         assert!((0..20).all(|index| stored.contains(&index)));
@@ -205,7 +211,7 @@ fn a_millisecond_that_fills_a_page_or_a_missing_number_leaves_the_range_incomple
     assert_eq!(crowded.fill(crowded.range(8_000, 10_000), usize::MAX, &mut stored).shortfall, Some(Shortfall::Skips));
     assert!(stored.contains(&8));
     let holed = Api::of((0..60).filter(|number| *number != 22), true);
-    let progress = holed.fill(BackfillProgress { lacking: Some(29), ..holed.range(10, 40) }, usize::MAX, &mut stored);
+    let progress = holed.fill(holed.numbered(10, 40), usize::MAX, &mut stored);
     assert_eq!((progress.shortfall, progress.lacking), (Some(Shortfall::Skips), Some(1)));
 }
 

@@ -3,7 +3,7 @@
 //! A backfill covers its gap's verdict with its own. The ledger's other rules see only the verdict beneath, so that a late
 //! backlog and a backfill never subtract the same records twice.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
 use serde::{Deserialize, Serialize};
 use tenure_document::{moment::Rng, token::Token};
@@ -12,6 +12,8 @@ use super::{Gap, GapRecords, SinkTime, evidence::distance};
 
 /// Precedes the progress in the column `detail`. A column of its own could not be added by every sink's role.
 const STORED_PREFIX: &str = "backfill=";
+/// Maximum number of runs in [`BackfillProgress::absent`]. The runs that paging has passed first are forgotten.
+const MAX_ABSENT_RUNS: usize = 16;
 
 /// A range that a user has asked a flow to fill.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -44,7 +46,7 @@ pub struct BackfillProgress {
     /// How many numbers within the range no page has had, if the feed numbers its records consecutively.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lacking: Option<u64>,
-    /// With a range of times: the first and the last number of each run of those numbers.
+    /// The first and the last number of each run of those numbers that a page may still have.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) absent: Vec<(u64, u64)>,
     /// Why the range is not complete, as far as that is known yet.
@@ -118,6 +120,25 @@ impl BackfillProgress {
     /// True if every record of the range is proven to be stored.
     pub fn is_complete(&self) -> bool {
         self.is_finished && self.shortfall.is_none()
+    }
+
+    /// Sets the consecutive numbers that the range must have, if they are known.
+    pub(crate) fn expect(&mut self, numbers: Option<Range<u64>>) {
+        self.lacking = numbers.as_ref().map(|numbers| numbers.end.saturating_sub(numbers.start));
+        self.absent = Vec::from_iter(numbers.filter(|it| !it.is_empty()).map(|it| (it.start, it.end - 1)));
+    }
+
+    /// Notes that the records with these numbers are stored.
+    pub(crate) fn subtract(&mut self, numbers: impl Iterator<Item = u64>) {
+        for number in numbers {
+            let Some(at) = self.absent.iter().position(|run| (run.0..=run.1).contains(&number)) else { continue };
+            let (first, last) = self.absent[at];
+            let rest = [(first < number).then(|| (first, number - 1)), (number < last).then(|| (number + 1, last))];
+            self.absent.splice(at..=at, rest.into_iter().flatten());
+            self.lacking = self.lacking.map(|lacking| lacking.saturating_sub(1));
+        }
+        let surplus = self.absent.len().saturating_sub(MAX_ABSENT_RUNS);
+        self.absent.drain(if self.is_backward { self.absent.len() - surplus..self.absent.len() } else { 0..surplus });
     }
 
     /// Returns how much of the range is done, if its ends are integers.
