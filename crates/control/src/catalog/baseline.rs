@@ -8,6 +8,7 @@ use std::{
 use tenure_document::{
     flow::{
         Document,
+        guarantees::{Replay, guarantees},
         spec::{Column, HttpSource, RowColumn, Sink},
     },
     token::Token,
@@ -59,6 +60,8 @@ pub struct FlowOutput {
     pub last_record_age: Option<Duration>,
     /// The state of the columns.
     pub columns: ColumnValues,
+    /// Whether the flow has the problem `records_missing`. `None` until its holder has read the gap ledger.
+    pub has_loss: Option<bool>,
 }
 
 /// Which of a flow's columns have had values in its current run.
@@ -178,6 +181,8 @@ impl Baseline {
             table: (questions_intent && changes_table(old, new)).then(|| table_hash(old)),
             position: position_hash(old).filter(|old| questions_intent && position_hash(new) != Some(*old)),
             may_filter: false,
+            was_lossless: output.has_loss == Some(false)
+                && matches!(guarantees(old).replay, Replay::Resumes | Replay::Repeats),
         }
     }
 
@@ -228,6 +233,10 @@ impl Baseline {
         let timeout = (interval.unwrap_or_default() * MAX_SLOWDOWN).max(MIN_RECORDS_TIMEOUT);
         // A flow that has moved or reconnected starts counting again, so it gets more time.
         let is_overdue = waited >= timeout && (output.lasted >= timeout || waited >= timeout + RESTART_TIMEOUT);
+
+        if self.was_lossless && output.has_loss == Some(true) {
+            add(Harm::LostRecords, true);
+        }
 
         let usual = share(before.rejected, before.rows);
         let tolerated = (2.0 * usual).min(f64::midpoint(1.0, usual)) + TOLERATED_REJECTED_SHARE;

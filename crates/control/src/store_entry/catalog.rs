@@ -210,6 +210,10 @@ impl CatalogSync {
     /// Starts the rollout of a new version.
     pub fn start_version(&mut self, rollout: Rollout) {
         (self.rollout, self.unapproved) = (Some(rollout), None);
+        // A loss is reported for 24 hours, so it would keep an earlier wave from passing after this version has fixed it.
+        let baselines =
+            self.wave.iter_mut().chain(&mut self.parked).flat_map(|wave| wave.baselines.iter_mut().flatten());
+        baselines.for_each(|baseline| baseline.was_lossless = false);
     }
 
     /// Records whether the catalog's next changes carry the flows' positions over. Such a request also shows that a

@@ -17,6 +17,8 @@ pub enum Harm {
     WeakerGuarantee,
     /// No node has the labels that the flow requires, so it cannot fail over.
     NoEligibleNode,
+    /// The flow used to resume its feed without a loss, and has lost records since the change.
+    LostRecords,
     /// The flow rejects a much larger share of its records.
     Rejections,
     /// This column used to have values, and has none now or is no longer listed. In an approval, an empty name stands
@@ -34,11 +36,12 @@ impl Harm {
     /// Stands for every empty column in an approval.
     pub(crate) const ANY_EMPTY_COLUMN: Harm = Harm::EmptyColumn(String::new());
     /// The harms that a user can accept in advance.
-    const ACCEPTABLE: [Harm; 8] = [
+    const ACCEPTABLE: [Harm; 9] = [
         Harm::OtherTable,
         Harm::OtherPosition,
         Harm::WeakerGuarantee,
         Harm::NoEligibleNode,
+        Harm::LostRecords,
         Harm::Rejections,
         Harm::ANY_EMPTY_COLUMN,
         Harm::Filtered,
@@ -52,6 +55,7 @@ impl Harm {
             Harm::OtherPosition => "other_position",
             Harm::WeakerGuarantee => "weaker_guarantee",
             Harm::NoEligibleNode => "no_eligible_node",
+            Harm::LostRecords => "lost_records",
             Harm::Rejections => "rejections",
             Harm::EmptyColumn(_) => "empty_column",
             Harm::Filtered => "filtered",
@@ -68,11 +72,12 @@ impl Harm {
         }
     }
 
-    /// True if an approval of `self` also approves `harm`. A stricter filter also means fewer records.
+    /// True if an approval of `self` also approves `harm`. A stricter filter also means fewer records, and a weaker
+    /// guarantee means losses.
     pub fn covers(&self, harm: &Harm) -> bool {
         match (self, harm) {
             (Harm::EmptyColumn(name), Harm::EmptyColumn(_)) if name.is_empty() => true,
-            (Harm::Filtered, Harm::FewerRecords) => true,
+            (Harm::Filtered, Harm::FewerRecords) | (Harm::WeakerGuarantee, Harm::LostRecords) => true,
             _ => self == harm,
         }
     }
@@ -88,6 +93,7 @@ impl Harm {
         match self {
             Harm::WeakerGuarantee => Some(Harm::OtherPosition),
             Harm::NoEligibleNode => Some(Harm::Down),
+            Harm::LostRecords => Some(Harm::FewerRecords),
             _ => None,
         }
     }
@@ -164,7 +170,7 @@ impl HarmedFlows {
             Harm::NoEligibleNode => "a placement that no node satisfies, which prevents a failover",
             Harm::EmptyColumn(name) => return format!("removes the column {name} from {}", self.flows()),
             Harm::Filtered => "another filter",
-            Harm::Rejections | Harm::FewerRecords | Harm::Down => self.harm.code(),
+            Harm::LostRecords | Harm::Rejections | Harm::FewerRecords | Harm::Down => self.harm.code(),
         };
         format!("gives {} {effect}", self.flows())
     }
@@ -183,6 +189,7 @@ impl fmt::Display for HarmedFlows {
             Harm::OtherPosition => write!(f, "{flows} now use{s} another position, and may store records twice"),
             Harm::WeakerGuarantee => write!(f, "{flows} now {have} a weaker guarantee, and may lose or repeat records"),
             Harm::NoEligibleNode => write!(f, "{flows} now require{s} labels that no node has, and cannot fail over"),
+            Harm::LostRecords => write!(f, "{flows} {have} lost records"),
             Harm::Rejections => write!(f, "{flows} reject{s} far more records than before"),
             Harm::EmptyColumn(name) => write!(f, "{flows} no longer fill{s} the column {name}"),
             Harm::Filtered => write!(f, "{flows} filter{s} out far more records than before"),

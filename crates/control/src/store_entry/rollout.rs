@@ -139,6 +139,9 @@ pub struct Baseline {
     /// Whether the change has another filter, which may drop any share of the records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_filter: bool,
+    /// Whether the flow resumed its feed, and had lost no record recently.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_lossless: bool,
 }
 
 /// What became of the records in one run of a flow.

@@ -4,7 +4,7 @@ use tenure_control::{
     catalog::{ColumnValues, FlowOutput, RecordCounts},
     flow_status::State,
 };
-use tenure_document::{id::FlowId, moment::Moment};
+use tenure_document::{flow::reason::Code, id::FlowId, moment::Moment};
 
 use super::ClusterSnapshot;
 use crate::status::Rates;
@@ -27,6 +27,9 @@ impl ClusterSnapshot {
             rows_per_second: records_per_second,
             last_record_age: status.last_record_age(now),
             columns: values.unwrap_or_default(),
+            has_loss: status.report.data.as_deref().map_or(Some(false), |data| {
+                data.missing.map(|_| data.problems.iter().any(|problem| problem.code == Code::RecordsMissing))
+            }),
         })
     }
 }

@@ -24,6 +24,7 @@ fn run(epoch: u64, seconds: u64, counts: [u64; 4]) -> FlowOutput {
         rows_per_second: 0.0,
         last_record_age: Some(Duration::ZERO),
         columns: ColumnValues::default(),
+        has_loss: Some(false),
     }
 }
 
@@ -153,6 +154,21 @@ fn a_new_filter_of_a_lenient_rollout_explains_filtered_records_but_not_silence()
         )
     };
     assert_eq!([harms([0, 0, 20, 0]), harms([0; 4])], [vec![], vec![Harm::FewerRecords]]);
+}
+
+#[test]
+fn a_loss_is_a_harm_only_for_a_flow_that_resumed_without_losses() {
+    let mut resuming = usual();
+    resuming.source = serde_json::from_value(json!({ "tcp": { "address": "h:1", "hello": "{position}" } })).unwrap();
+    let lossy = |output| FlowOutput { has_loss: Some(true), ..output };
+    let (before, after) = (run(1, 600, [600, 0, 0, 0]), lossy(run(2, 10, [10, 0, 0, 0])));
+    for (old, before, expected) in
+        [(&resuming, before, true), (&resuming, lossy(before), false), (&usual(), before, false)]
+    {
+        let baseline = Baseline::of(&before, old, &usual(), false, &mut Vec::new());
+        let findings = baseline.compare(&usual(), Some(&after), after.lasted, &[], &BTreeSet::new());
+        assert_eq!(findings, Vec::from_iter(expected.then_some(Finding { harm: Harm::LostRecords, is_final: true })));
+    }
 }
 
 #[test]

@@ -227,6 +227,7 @@ impl World {
             rows_per_second: 0.0,
             last_record_age: (counts.rows > 0).then_some(Duration::ZERO),
             columns: ColumnValues { unfilled, sparse: unfilled },
+            has_loss: Some(false),
         })
     }
 
