@@ -27,6 +27,8 @@ const REPORT_DELAY: Duration = Duration::from_secs(5);
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Slower feeds count as quiet, because a wave would have to wait too long for their records.
 const MAX_INTERVAL: Duration = Duration::from_secs(300);
+/// A wave waits for the records of a few flows with one label only if their feeds have at most this interval.
+const MAX_AWAITED_INTERVAL: Duration = Duration::from_secs(15);
 /// A feed counts as quiet once it has been silent for this many of its intervals.
 const QUIET_INTERVALS: u32 = 4;
 /// A changed flow must store at least one in this many of the rows that its earlier rate predicts. It has this many
@@ -43,7 +45,7 @@ pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of rows without a value that show at once that a column is empty.
 const MIN_EMPTY_ROWS: u64 = 200;
 /// Maximum number of columns that one wave examines. A [`ColumnSet`] has one bit for each.
-const MAX_WAVE_COLUMNS: usize = 64;
+pub(super) const MAX_WAVE_COLUMNS: usize = 64;
 
 /// What a running flow has stored in its current run, according to its holder's latest report.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -184,6 +186,11 @@ impl Baseline {
             was_lossless: output.has_loss == Some(false)
                 && matches!(guarantees(old).replay, Replay::Resumes | Replay::Repeats),
         }
+    }
+
+    /// True if the feed is so fast that a lack of records shows within two minutes.
+    pub(super) fn is_fast(&self) -> bool {
+        self.interval_ms.is_some_and(|interval| Duration::from_millis(interval) <= MAX_AWAITED_INTERVAL)
     }
 
     /// Returns how the flow differs from this baseline. `waited` is the time since the change, `names` are the wave's

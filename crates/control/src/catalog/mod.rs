@@ -10,6 +10,7 @@
 //! to all flows at once.
 
 mod baseline;
+mod carried;
 mod diff;
 mod effects;
 mod listing;

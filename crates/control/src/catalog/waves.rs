@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -13,11 +14,17 @@ use tenure_document::{
 use tenure_flow_rules::supervisor::RECOVERY_PERIOD;
 
 use super::{
-    FlowOutput, Harm, HarmedFlows, MIN_TOLERATED, Wave, WaveKind,
+    Baseline, FlowOutput, Harm, HarmedFlows, MIN_TOLERATED, Wave, WaveKind,
     baseline::{Finding, MIN_RECORDS_TIMEOUT, RESTART_TIMEOUT},
+    carried::harms_a_label,
     effects::{has_node, is_weaker},
 };
-use crate::{cluster_state::ClusterState, flow_status::FlowCondition, node::OVERLAP_TIMEOUT, store_entry::Desired};
+use crate::{
+    cluster_state::{ClusterState, Stored},
+    flow_status::FlowCondition,
+    node::OVERLAP_TIMEOUT,
+    store_entry::{Desired, Flow},
+};
 
 pub(super) const FIRST_WAVE_SIZE: usize = 4;
 const MAX_WAVE_SIZE: usize = 256;
@@ -91,8 +98,8 @@ pub(super) fn interrupts(old: &Document, new: &Document) -> bool {
 
 /// The outcome of a wave.
 pub(super) enum WaveOutcome {
-    /// Enough of the wave's flows store what they stored before.
-    Passed,
+    /// Enough of the wave's flows store what they stored before. Has the indexes of those that may not.
+    Passed(BTreeSet<usize>),
     /// The wave fails unless more of these flows show in time that they are unharmed.
     Waiting(WaveReport),
     /// Too many flows are harmed.
@@ -118,6 +125,8 @@ pub(super) struct WaveCase<'a> {
     /// The harms that a user has approved.
     pub(super) accepted: &'a BTreeSet<Harm>,
     pub(super) state: &'a ClusterState,
+    /// Whether the catalog's current version has changed this flow.
+    pub(super) is_changed: &'a dyn Fn(&Stored<Arc<Flow>>) -> bool,
     pub(super) activity: &'a dyn Fn(&FlowId) -> Activity,
     pub(super) output: &'a dyn Fn(&FlowId) -> Option<FlowOutput>,
 }
@@ -138,7 +147,7 @@ impl Wave {
         let (mut possible, mut certain, mut gone) = (Harms::new(), Harms::new(), 0);
         for (index, id) in self.flows.iter().enumerate() {
             let Some(document) = document(id) else {
-                gone += 1;
+                gone += usize::from(!self.carried.contains(&index));
                 continue;
             };
             for Finding { harm, is_final } in self.findings(case, index, document) {
@@ -148,15 +157,28 @@ impl Wave {
                 possible.entry(index).or_default().push(harm);
             }
         }
-        if self.is_too_many(&certain, gone) {
+        // A wave does not wait for a few slow feeds.
+        let is_telling = |index: &usize| {
+            certain.contains_key(index)
+                || self.baselines.get(*index).and_then(Option::as_ref).is_some_and(Baseline::is_fast)
+                || possible[index].iter().any(|harm| !matches!(harm, Harm::Filtered | Harm::FewerRecords))
+        };
+        let telling = BTreeSet::from_iter(possible.keys().copied().filter(is_telling));
+        let harms_a_label = |indexes: &mut dyn Iterator<Item = &usize>| {
+            let harmed = indexes.map(|index| &self.flows[*index]).filter_map(|id| Some((id, document(id)?))).collect();
+            let changed = || case.state.flows.iter().filter(|(_, flow)| (case.is_changed)(flow));
+            let running = || changed().filter(|(id, _)| (case.activity)(id) != Activity::Idle);
+            self.kind != WaveKind::Rows && harms_a_label(&harmed, || running().map(|(_, flow)| &*flow.value.document))
+        };
+        if self.is_too_many(&certain, gone) || harms_a_label(&mut certain.keys()) {
             WaveOutcome::Failed(self.report(&certain))
-        } else if self.is_too_many(&possible, gone) {
+        } else if self.is_too_many(&possible, gone) || harms_a_label(&mut telling.iter()) {
             let report = self.report(&possible);
             if self.has_failed { WaveOutcome::Failed(report) } else { WaveOutcome::Waiting(report) }
         } else if gone > 0 {
             WaveOutcome::Ended
         } else {
-            WaveOutcome::Passed
+            WaveOutcome::Passed(telling)
         }
     }
 
@@ -184,8 +206,10 @@ impl Wave {
     }
 
     fn is_too_many(&self, harms: &Harms, gone: usize) -> bool {
+        // The flows of earlier waves count only for their labels.
+        let harms = &Harms::from_iter(harms.clone().into_iter().filter(|(index, _)| !self.carried.contains(index)));
         let lost = harms.len() + gone;
-        let is_widespread = !harms.is_empty() && lost > MIN_TOLERATED && lost * 4 > self.flows.len();
+        let is_widespread = !harms.is_empty() && lost > MIN_TOLERATED && lost * 4 > self.size();
         let by_change = self.due_to_change(harms).count();
         let is_busy = |index: &usize| matches!(self.baselines.get(*index), Some(Some(it)) if it.interval_ms.is_some());
         let are_most_harmed = || {
@@ -195,7 +219,7 @@ impl Wave {
         match self.kind {
             WaveKind::Rows => is_widespread,
             WaveKind::First => is_widespread || by_change > 0 || are_most_harmed(),
-            WaveKind::Later => is_widespread || by_change * HARMED_ONE_IN > self.flows.len(),
+            WaveKind::Later => is_widespread || by_change * HARMED_ONE_IN > self.size(),
         }
     }
 
@@ -222,7 +246,7 @@ impl Wave {
 /// Returns the size of the next wave (batch of flow changes). It is twice the size of `last`, within the limits. It
 /// goes back to `FIRST_WAVE_SIZE` if the catalog has changed since `last` was planned.
 pub(super) fn size_after(last: &Wave, catalog: Revision) -> usize {
-    if last.since >= catalog { (last.flows.len() * 2).clamp(FIRST_WAVE_SIZE, MAX_WAVE_SIZE) } else { FIRST_WAVE_SIZE }
+    if last.since >= catalog { (last.size() * 2).clamp(FIRST_WAVE_SIZE, MAX_WAVE_SIZE) } else { FIRST_WAVE_SIZE }
 }
 
 #[cfg(test)]

@@ -104,6 +104,9 @@ pub struct Wave {
     /// The indexes of the flows whose new placement no node satisfies.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unplaceable: BTreeSet<usize>,
+    /// The indexes of the flows that an earlier wave of the version has changed, and whose harm it has tolerated.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub carried: BTreeSet<usize>,
 }
 
 /// The origin of a wave's changes.

@@ -5,7 +5,7 @@
 //! blocks changes to the fields that it changed. The block ends when its flows store their records again, its flows are
 //! removed, or an operator approves the wave.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tenure_document::{flow::guarantees::guarantees, id::FlowId};
 
@@ -17,6 +17,8 @@ use crate::catalog::{
     survey::is_kept_by,
     waves::{self, EVALUATION_DELAY, FIRST_WAVE_SIZE, MAX_PARKED, MAX_PARKED_FLOWS, WaveCase, WaveOutcome},
 };
+
+use crate::{cluster_state::Stored, store_entry::Flow};
 
 /// Feeds with this interval between rows, or a shorter one, are equally suitable for an early wave.
 const FAST_FEED_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +45,7 @@ impl Reader {
     pub(super) fn next_wave(&self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
         for mut wave in std::mem::take(&mut sync.parked) {
             match self.judge(case, &mut wave, sync) {
-                Some(WaveOutcome::Passed | WaveOutcome::Ended) => (),
+                Some(WaveOutcome::Passed(_) | WaveOutcome::Ended) => (),
                 Some(WaveOutcome::Waiting(_) | WaveOutcome::Failed(_)) | None => sync.parked.push(wave),
             }
         }
@@ -55,10 +57,12 @@ impl Reader {
             // The wave is kept, because its size determines that of the next one.
             _ if sync.is_paused => Some(wave),
             None => Some(wave),
-            Some(WaveOutcome::Passed) => {
+            Some(WaveOutcome::Passed(harmed)) => {
                 let is_of_version = wave.kind != WaveKind::Rows && wave.since >= case.catalog.modified;
                 sync.rollout.iter_mut().for_each(|rollout| rollout.has_passed_wave |= is_of_version);
-                self.plan_wave(case, sync, &sync.parked, Some(&wave))
+                let mut next = self.plan_wave(case, sync, &sync.parked, Some(&wave));
+                next.iter_mut().filter(|_| is_of_version).for_each(|next| next.carry(&wave, &harmed));
+                next
             }
             Some(WaveOutcome::Ended) => self.plan_wave(case, sync, &sync.parked, None),
             Some(WaveOutcome::Waiting(_) | WaveOutcome::Failed(_)) => self.park(case, sync, wave),
@@ -148,6 +152,7 @@ impl Reader {
             columns,
             has_failed: false,
             harmed_by_change: BTreeSet::new(),
+            carried: BTreeSet::new(),
             weakened: weakened.filter(|(_, earlier, new)| is_weaker(new, *earlier)).map(|it| (it.0, it.1)).collect(),
             unplaceable: unplaceable.map(|(index, _)| index).collect(),
         })
@@ -158,7 +163,8 @@ impl Reader {
         let (mut harmed, mut untested) = (BTreeSet::new(), Vec::new());
         for wave in sync.waves() {
             if let Some(WaveOutcome::Waiting(report) | WaveOutcome::Failed(report)) = self.outcome(case, wave) {
-                let is_written = |id: &FlowId| case.known.state.flows[id].modified > wave.since;
+                let is_carried = |id: &FlowId| wave.flows.binary_search(id).is_ok_and(|at| wave.carried.contains(&at));
+                let is_written = |id: &FlowId| case.known.state.flows[id].modified > wave.since || is_carried(id);
                 harmed.extend(report.flows.into_iter().filter(is_written));
             }
             let is_testing = wave.kind == WaveKind::First || (wave.kind == WaveKind::Later && wave.has_failed);
@@ -239,9 +245,9 @@ impl Reader {
             let waits_for = match self.outcome(case, wave) {
                 None => Vec::new(),
                 Some(WaveOutcome::Waiting(report)) => report.harms,
-                Some(WaveOutcome::Passed | WaveOutcome::Ended | WaveOutcome::Failed(_)) => return None,
+                Some(WaveOutcome::Passed(_) | WaveOutcome::Ended | WaveOutcome::Failed(_)) => return None,
             };
-            Some(PendingWave { flows: wave.flows.len(), digest: wave.pending_digest(), waits_for })
+            Some(PendingWave { flows: wave.size(), digest: wave.pending_digest(), waits_for })
         })
     }
 
@@ -257,7 +263,10 @@ impl Reader {
         };
         let accepted = &case.sync.rollout.as_ref().map(Rollout::accepted).unwrap_or_default();
         let (state, activity, output) = (case.known.state, case.known.activity, case.known.output);
-        Some(wave.outcome(&WaveCase { waited, accepted, state, activity, output }, document))
+        let is_changed = &|flow: &Stored<Arc<Flow>>| {
+            flow.modified > case.catalog.modified.min(wave.since) && is_kept_by(&flow.value, &self.owner)
+        };
+        Some(wave.outcome(&WaveCase { waited, accepted, state, is_changed, activity, output }, document))
     }
 
     fn keeps(&self, case: CatalogCase<'_>, id: &FlowId) -> bool {
