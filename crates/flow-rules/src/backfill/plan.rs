@@ -120,7 +120,7 @@ impl BackfillSituation<'_> {
             }
             let valid =
                 stored.filter(|it| !self.has_lost_pages(it) && (it.is_complete() || it.settings == blank.settings));
-            let progress = match (valid, stored.filter(|_| request.is_some())) {
+            let mut progress = match (valid, stored.filter(|_| request.is_some())) {
                 (Some(progress), _) if progress.is_finished => {
                     let is_shown = request.is_none() && self.now - ended_at <= RETRY_PERIOD_MS;
                     plan.incomplete.extend(progress.shortfall.filter(|_| is_shown).map(|why| (ended_at, why)));
@@ -149,6 +149,7 @@ impl BackfillSituation<'_> {
             let margin = scale.settings.margin();
             let delay = if request.is_some() { 0 } else { (margin + margin / 5).as_millis() as SinkTime };
             let replaces_progress = stored.is_some() && valid.is_none();
+            progress.may_lack_fewer |= replaces_progress || progress.is_paging && progress.token != Some(self.claim.0);
             plan.tasks.push(BackfillTask {
                 key: gap.key,
                 ended_at,

@@ -270,6 +270,21 @@ fn a_gap_is_filled_again_if_the_sink_has_lost_its_pages() {
 }
 
 #[test]
+fn an_incomplete_backfill_has_no_count_if_a_holder_has_ended_between_a_page_and_its_progress() {
+    for (is_paging, missing) in [(false, Some(20)), (true, None)] {
+        let mut gap = filled(20);
+        gap.backfill.iter_mut().for_each(|progress| progress.is_paging = is_paging);
+        let progress = plan(std::slice::from_ref(&gap), (3, 9), None).tasks.remove(0).progress;
+        gap.note_backfill(&BackfillProgress {
+            is_finished: true,
+            shortfall: Some(Shortfall::StartsTooLate),
+            ..progress
+        });
+        assert_eq!((gap.records, gap.missing), (Some(GapRecords::Missing), missing));
+    }
+}
+
+#[test]
 fn a_late_backlog_with_the_same_records_as_a_backfill_does_not_settle_the_rest() {
     let (position_before, last_position) = (Some("10".to_owned()), Some("40".to_owned()));
     let reader = Token::first(1, 1);

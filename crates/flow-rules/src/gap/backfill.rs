@@ -52,6 +52,12 @@ pub struct BackfillProgress {
     /// Why the range is not complete, as far as that is known yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shortfall: Option<Shortfall>,
+    /// Whether a holder is committing pages, of which the last may not be noted here yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_paging: bool,
+    /// Whether `lacking` may include records of a page that was not noted.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) may_lack_fewer: bool,
     /// Whether the history will not be asked again.
     pub is_finished: bool,
     /// The [ID](BackfillRequest::id) of the request, if a user has chosen the range.
@@ -186,6 +192,7 @@ impl Gap {
         progress.beneath = (self.records, self.missing);
         match progress.lacking {
             _ if progress.is_complete() => (self.records, self.missing) = (Some(GapRecords::Backfilled), None),
+            Some(_) if progress.is_finished && progress.may_lack_fewer => self.missing = None,
             Some(lacking) => self.missing = self.missing.map(|missing| missing.min(lacking)).filter(|it| *it > 0),
             // Some of the missing records may have been among those fetched.
             None => self.missing = self.missing.filter(|_| progress.records == 0),

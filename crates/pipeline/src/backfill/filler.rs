@@ -134,9 +134,7 @@ impl RunningFiller {
         let Filler { grant, ledger, archive, world, .. } = &self.parts;
         let mut failures = 0;
         loop {
-            while ledger.is_behind(&grant.flow) {
-                world.sleep(LEDGER_POLL_INTERVAL).await;
-            }
+            self.ledger_written().await;
             self.writer.changes.notified().now_or_never();
             // A ledger that cannot be used has a warning of its own.
             match archive.gaps(vec![grant.flow.clone()], READ_BACK_PERIOD.as_millis() as u64, MAX_GAPS_PER_FLOW).await {
@@ -144,6 +142,12 @@ impl RunningFiller {
                 _ => failures += 1,
             }
             world.sleep(retry_delay(failures)).await;
+        }
+    }
+
+    async fn ledger_written(&self) {
+        while self.parts.ledger.is_behind(&self.parts.grant.flow) {
+            self.parts.world.sleep(LEDGER_POLL_INTERVAL).await;
         }
     }
 
@@ -182,6 +186,8 @@ impl RunningFiller {
                         self.update_warning();
                     }
                     if failures == MAX_FAILURES_PER_TURN {
+                        fill.progress.is_paging = false;
+                        self.report(task, &fill.progress);
                         return self.postpone(task, MAX_FAILURES_PER_TURN);
                     }
                     world.sleep(retry_delay(failures) / 4).await;
@@ -193,6 +199,11 @@ impl RunningFiller {
                 self.update_warning();
             }
             if !batch.is_empty() {
+                // The next holder must know that the count may be out of date.
+                if fill.progress.lacking.is_some() && !std::mem::replace(&mut fill.progress.is_paging, true) {
+                    self.report(task, &fill.progress);
+                    self.ledger_written().await;
+                }
                 fill.progress.seq = self.writer.commit(batch).await;
             }
             fill.note_numbers(numbers.as_deref());
@@ -211,6 +222,7 @@ impl RunningFiller {
             }
         };
         let mut progress = fill.progress;
+        progress.is_paging = false;
         if after == AfterHistoryPage::Wait {
             self.postpone(task, 1);
             let retry = self.retries.entry(task.key).or_default();
