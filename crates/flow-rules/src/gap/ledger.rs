@@ -540,10 +540,19 @@ impl FlowGaps<'_> {
 
     fn add_instant(&mut self, seq: u64, at: Moment, loss: &InstantGap) {
         let (time, token, reason) = (self.clock.at(at), self.token, loss.reason);
+        let is_skip = reason == Code::NumbersSkipped.as_str();
+        // A run that has committed nothing leaves its first record to the next run, which sees the same jump before it.
+        let follows_counted_jump = |gap: &Gap| {
+            (gap.records, &gap.position_before) == (Some(GapRecords::Delayed), &None)
+                && gap.position_after.is_some()
+                && gap.position_after == loss.position_after
+        };
+        if is_skip && self.gaps.last().is_some_and(follows_counted_jump) {
+            return;
+        }
         if let Some(open) = self.open_gap() {
             (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));
         }
-        let is_skip = reason == Code::NumbersSkipped.as_str();
         let is_lasting = is_skip || reason == reasons::REJECTED_DELETED;
         let window = if is_lasting { SKIP_MERGE_WINDOW } else { LOSS_MERGE_WINDOW };
         let is_recent_loss = |gap: &&mut Gap| {
