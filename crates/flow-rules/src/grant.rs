@@ -82,6 +82,8 @@ pub struct ClaimContext {
     pub backfill: Option<Box<BackfillRequest>>,
     /// See [`crate::scope::ScopeHistory::carried`].
     pub carried: Vec<String>,
+    /// See [`crate::scope::ScopeHistory::has_other_field`].
+    pub has_other_field: bool,
     /// Present if the previous holder may still be running. The claim fills in when that holder last changed the fence.
     pub rivals_last_write: Option<OnceLock<SinkTime>>,
     /// The backlog that the previous holder had not stored.

@@ -270,6 +270,17 @@ impl ScopeHistory {
         candidates.min_by_key(|(likeness, _)| *likeness)
     }
 
+    /// True if the flow has stored records in the table of `document`, but with another source of positions. A restart
+    /// from the start ends that, because it shows that the user expects to read those records again.
+    pub fn has_other_field(&self, document: &Document) -> bool {
+        let (database, scope) = (place_of_database(document), scope_of(document));
+        let (table, field) = split(&scope);
+        let unconfirmed = self.left.iter().filter(|place| !self.left_before_reset.contains(place));
+        unconfirmed.filter_map(|place| place.strip_prefix(database.as_str())).map(split).any(|earlier| {
+            earlier.1 != field && compare_tables(&document.sink, earlier.0, table) != Likeness::Different
+        })
+    }
+
     /// Returns the history after the flow is resumed.
     #[must_use]
     pub fn after_resume(self) -> ScopeHistory {

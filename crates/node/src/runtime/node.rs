@@ -614,6 +614,7 @@ impl Shell {
             replay: order.flow.replay.as_deref().copied(),
             backfill: order.flow.backfill.clone(),
             carried: order.flow.carried().to_vec(),
+            has_other_field: order.flow.scopes.as_ref().is_some_and(|scopes| scopes.has_other_field(spec)),
             rivals_last_write: order.assignment.why.leaves_a_rival(&self.name).then(Default::default),
             left_backlog: order.assignment.left_backlog.as_deref().copied(),
             found_fence: Default::default(),

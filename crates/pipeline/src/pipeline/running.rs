@@ -108,7 +108,15 @@ impl<R: FeedReader> Pipeline<R> {
         let batch = if let Some(batch) = writer.poll_replay(cx, parts).or_else(|| writer.poll_backfill(cx)) {
             batch
         } else if writer.may_write(cx, state, parts) {
-            reader.submitting(writer, parts);
+            match writer.awaits_position(state, parts) {
+                Ok(false) => reader.submitting(writer, parts),
+                Ok(true) => return Ok(false),
+                Err(exit) => {
+                    reader.abandon(writer, true, parts);
+                    writer.discard();
+                    return Err(exit);
+                }
+            }
             writer.take_batch(state, parts)
         } else {
             // `may_write` empties the next batch if that batch has only the position which is already stored.

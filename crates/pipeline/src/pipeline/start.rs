@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_flow_rules::{attempts::NextRequest, grant::ClaimContext, supervisor::Exit};
+use tenure_flow_rules::{attempts::NextRequest, backlog::is_live, grant::ClaimContext, supervisor::Exit};
 
 use super::{
     Parts,
@@ -57,7 +57,9 @@ async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Request
         ledger.recall(&parts.grant.flow, &parts.gauge);
     }
     parts.enter(PipelinePhase::Opening);
-    Ok(Requested { replay: context.replay, is_after_seek })
+    let reads_again = context.has_other_field && claimed.position.is_none() && !is_live(&parts.spec);
+    let needs_position = reads_again && parts.spec.codec.position().is_some();
+    Ok(Requested { replay: context.replay, is_after_seek, needs_position })
 }
 
 /// Claims the fence, and then opens the source at the position that the claim has returned.

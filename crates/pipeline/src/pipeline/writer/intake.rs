@@ -81,6 +81,8 @@ pub(in crate::pipeline) struct Intake {
     pub(super) follows_break: bool,
     /// See [`Requested::is_after_seek`](super::Requested::is_after_seek).
     pub(super) is_after_seek: bool,
+    /// See [`Requested::needs_position`](super::Requested::needs_position).
+    pub(super) needs_position: bool,
     pub(super) activity: Activity,
 }
 
@@ -147,6 +149,7 @@ impl Intake {
             has_discarded: false,
             follows_break: false,
             is_after_seek: false,
+            needs_position: false,
             activity: Activity {
                 idle_since: world.now(),
                 last_record: Moment(0),

@@ -9,6 +9,7 @@ mod gaps;
 mod input;
 mod intake;
 mod linger;
+mod new_field;
 mod replay;
 mod rereading;
 mod skips;
@@ -83,6 +84,8 @@ pub(super) struct Requested {
     pub(super) replay: Option<Token>,
     /// Whether the run starts from the position of a seek.
     pub(super) is_after_seek: bool,
+    /// Whether the run stores nothing until a record has a position. See [`new_field`].
+    pub(super) needs_position: bool,
 }
 
 /// What the sink has confirmed to this writer.
@@ -174,7 +177,7 @@ impl Writer {
     }
 
     pub(super) fn carry_out(&mut self, requested: Requested, parts: &Parts) {
-        self.intake.is_after_seek = requested.is_after_seek;
+        (self.intake.is_after_seek, self.intake.needs_position) = (requested.is_after_seek, requested.needs_position);
         self.start_replay(requested.replay, parts);
         self.start_backfill(parts);
     }
