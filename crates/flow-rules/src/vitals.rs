@@ -2,6 +2,7 @@
 
 mod column_set;
 mod columns;
+mod drift;
 mod findings;
 mod lag;
 mod numbers;
@@ -13,6 +14,7 @@ use tenure_document::flow::{Reason, reason::Code};
 pub use self::{
     column_set::ColumnSet,
     columns::ColumnFill,
+    drift::{Drift, DriftWatch},
     findings::{DataFindings, DataMonitor},
     lag::BatchTimes,
     numbers::{NumberSequence, SkippedNumbers},

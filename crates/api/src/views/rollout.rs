@@ -50,8 +50,8 @@ pub struct PendingWaveView {
 /// A way in which some flows of a wave no longer store what they stored before.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HarmView {
-    /// One of `other_table`, `other_position`, `weaker_guarantee`, `no_eligible_node`, `lost_records`, `rejections`,
-    /// `empty_column`, `filtered`, `fewer_records` or `down`.
+    /// One of `other_table`, `other_position`, `weaker_guarantee`, `no_eligible_node`, `lost_records`,
+    /// `position_went_back`, `time_jump`, `rejections`, `empty_column`, `filtered`, `fewer_records` or `down`.
     pub code: String,
     /// A clause such as `4 flows no longer fill the column price`.
     pub detail: String,

@@ -1,10 +1,18 @@
 //! Passes a flow's records to the detectors of damaged data, which are in [`tenure_flow_rules::vitals`].
 
+use std::cmp::Ordering;
+
 use tenure_document::flow::Spec;
 use tenure_flow_rules::vitals::{BatchTimes, ColumnFill, DataFindings, DataMonitor, NumberSequence};
 
-use super::{FrameDecoder, Mark, numbering::Numbering, opening::Opening, record_times::RecordTimes, row::RowReader};
-use crate::record::{Position, Rows};
+use super::{
+    FrameDecoder, Mark, date_columns::text_of, numbering::Numbering, opening::Opening, record_times::RecordTimes,
+    row::RowReader,
+};
+use crate::{
+    record::{Batch, Position, Rows},
+    timestamp,
+};
 
 /// The detectors of one flow.
 #[derive(Debug)]
@@ -12,13 +20,20 @@ pub(super) struct Monitors {
     data: DataMonitor,
     numbering: Option<Box<Numbering>>,
     times: Option<Box<RecordTimes>>,
+    /// The position with which the next row is compared, if that row is sampled.
+    before_sample: Option<Position>,
+    /// Whether records have positions, and no declared order protects the table against a replay.
+    may_go_back: bool,
     /// Present until the first positions after a gap have been recorded.
     pub(super) opening: Option<Box<Opening>>,
 }
 
 impl Monitors {
     pub(super) fn new(spec: &Spec, stored: Option<&Position>) -> Box<Monitors> {
+        let may_go_back = spec.codec.position().is_some_and(|it| !it.increases() && !it.is_cursor());
         Box::new(Monitors {
+            before_sample: stored.filter(|_| may_go_back).cloned(),
+            may_go_back,
             data: DataMonitor::default(),
             numbering: Numbering::of(spec, stored),
             times: RecordTimes::of(spec),
@@ -31,6 +46,9 @@ impl Monitors {
     pub(super) fn note_position(&mut self, mark: &Mark<'_>, is_kept: bool) {
         if let Some(numbering) = &mut self.numbering {
             numbering.note(mark, is_kept);
+        }
+        if self.before_sample.take_if(|_| is_kept).is_some_and(|before| mark.compare(&before) == Some(Ordering::Less)) {
+            self.data.drift.note_lower_position();
         }
     }
 
@@ -108,6 +126,21 @@ impl FrameDecoder {
         if let Some(times) = &mut monitors.times {
             times.submitted = std::mem::take(&mut times.pending);
         }
+    }
+
+    /// Samples the batch that is about to be written, at the time `unix_millis`. Returns false if it is not sampled.
+    pub fn sample(&mut self, batch: &Batch, unix_millis: impl FnOnce() -> i64) -> bool {
+        let monitors = &mut *self.records.monitors;
+        let Some(last) = batch.rows.len().checked_sub(1).filter(|_| monitors.data.drift.takes_sample()) else {
+            return false;
+        };
+        let clock = unix_millis();
+        for (column, cell) in batch.rows.row(last).iter().enumerate() {
+            let time = text_of(cell).and_then(timestamp::unix_millis);
+            time.into_iter().for_each(|time| monitors.data.drift.note_time(column, time, clock));
+        }
+        monitors.before_sample = batch.position.as_ref().filter(|_| monitors.may_go_back).cloned();
+        true
     }
 
     /// Returns the times of that batch's rows, if the flow has `supervision.lag`.

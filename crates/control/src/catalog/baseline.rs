@@ -16,7 +16,7 @@ use tenure_document::{
 use tenure_flow_rules::{
     scope::{changes_table, position_hash, table_hash},
     symptom::MAX_GREETING_RECORDS,
-    vitals::ColumnSet,
+    vitals::{ColumnSet, Drift},
 };
 
 use super::{Baseline, Harm, RecordCounts};
@@ -64,6 +64,8 @@ pub struct FlowOutput {
     pub columns: ColumnValues,
     /// Whether the flow has the problem `records_missing`. `None` until its holder has read the gap ledger.
     pub has_loss: Option<bool>,
+    /// The direction of its positions and the age of its times.
+    pub drift: Drift,
 }
 
 /// Which of a flow's columns have had values in its current run.
@@ -154,7 +156,7 @@ impl Baseline {
         questions_intent: bool,
         names: &mut Vec<String>,
     ) -> Baseline {
-        let mut filled = Vec::new();
+        let (mut filled, mut distant) = (Vec::new(), Vec::new());
         if new.sink.has_tables() {
             let values = output.columns;
             let after: BTreeMap<String, &Column> = new.sink.columns().map(|it| (it.label(), it.column)).collect();
@@ -172,7 +174,9 @@ impl Baseline {
                 if !names.contains(name) && names.len() < MAX_WAVE_COLUMNS {
                     names.push(name.clone());
                 }
-                filled.extend(names.iter().position(|it| it == name));
+                let at = names.iter().position(|it| it == name);
+                filled.extend(at);
+                distant.extend(at.filter(|_| output.drift.sometimes_distant.contains(index)));
             }
         }
         Baseline {
@@ -182,6 +186,8 @@ impl Baseline {
             filled: ColumnSet::of(filled),
             table: (questions_intent && changes_table(old, new)).then(|| table_hash(old)),
             position: position_hash(old).filter(|old| questions_intent && position_hash(new) != Some(*old)),
+            distant: ColumnSet::of(distant),
+            was_rising: output.counts.rows > 0 && !output.drift.has_gone_back,
             may_filter: false,
             was_lossless: output.has_loss == Some(false)
                 && matches!(guarantees(old).replay, Replay::Resumes | Replay::Repeats),
@@ -243,6 +249,16 @@ impl Baseline {
 
         if self.was_lossless && output.has_loss == Some(true) {
             add(Harm::LostRecords, true);
+        }
+
+        if self.was_rising && output.drift.has_gone_back {
+            add(Harm::PositionWentBack, true);
+        }
+        let is_distant =
+            |name: &String| column_index(document, name).is_some_and(|at| output.drift.always_distant.contains(at));
+        let was_near = ColumnSet(self.filled.0 & !self.distant.0);
+        if names.iter().enumerate().any(|(index, name)| was_near.contains(index) && is_distant(name)) {
+            add(Harm::TimeJump, true);
         }
 
         let usual = share(before.rejected, before.rows);

@@ -21,7 +21,10 @@ impl Wave {
         for index in harmed.iter().copied().take(MAX_CARRIED_FLOWS) {
             let Err(at) = self.flows.binary_search(&last.flows[index]) else { continue };
             let baseline = last.baselines.get(index).cloned().flatten();
-            let baseline = baseline.map(|it| Baseline { filled: self.with_columns(last, it.filled), ..it });
+            let baseline = baseline.map(|it| {
+                let [filled, distant] = [it.filled, it.distant].map(|columns| self.with_columns(last, columns));
+                Baseline { filled, distant, ..it }
+            });
             self.flows.insert(at, last.flows[index].clone());
             self.baselines.insert(at, baseline);
             let shifted = |index: usize| index + usize::from(index >= at);

@@ -3,7 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_flow_rules::{problems::FlowProblem, vitals::ColumnSet};
+use tenure_flow_rules::{
+    problems::FlowProblem,
+    vitals::{ColumnSet, Drift},
+};
 
 use super::HolderStage;
 
@@ -26,6 +29,9 @@ pub struct DataHealth {
     /// The columns that have often been empty on this holder. A catalog's wave does not expect values in them.
     #[serde(default, skip_serializing_if = "ColumnSet::is_empty")]
     pub sparse_columns: ColumnSet,
+    /// The direction of the positions and the age of the times, which a catalog's wave compares across an edit.
+    #[serde(default, skip_serializing_if = "Drift::is_none")]
+    pub drift: Drift,
 }
 
 /// A data problem that has appeared or cleared.
@@ -46,6 +52,7 @@ impl DataHealth {
         empty_columns: ColumnSet::NONE,
         unfilled_columns: ColumnSet::NONE,
         sparse_columns: ColumnSet::NONE,
+        drift: Drift::NONE,
     };
     /// The value for a flow whose sink has not been read yet.
     pub const UNREAD: DataHealth = DataHealth {
@@ -55,6 +62,7 @@ impl DataHealth {
         empty_columns: ColumnSet::NONE,
         unfilled_columns: ColumnSet::NONE,
         sparse_columns: ColumnSet::NONE,
+        drift: Drift::NONE,
     };
 
     /// Returns the result of applying a holder's report, with the problems in the order of [`Code::DATA_PROBLEMS`].
@@ -84,6 +92,7 @@ impl DataHealth {
             empty_columns: if are_columns_judged { reported.empty_columns } else { self.empty_columns },
             unfilled_columns: ColumnSet::NONE,
             sparse_columns: ColumnSet::NONE,
+            drift: Drift::NONE,
         }
     }
 

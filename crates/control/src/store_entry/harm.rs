@@ -19,6 +19,10 @@ pub enum Harm {
     NoEligibleNode,
     /// The flow used to resume its feed without a loss, and has lost records since the change.
     LostRecords,
+    /// The flow has stored records from before the position at which it resumed.
+    PositionWentBack,
+    /// A column used to have recent times, and now has only times that are more than a year from the clock.
+    TimeJump,
     /// The flow rejects a much larger share of its records.
     Rejections,
     /// This column used to have values, and has none now or is no longer listed. In an approval, an empty name stands
@@ -36,12 +40,14 @@ impl Harm {
     /// Stands for every empty column in an approval.
     pub(crate) const ANY_EMPTY_COLUMN: Harm = Harm::EmptyColumn(String::new());
     /// The harms that a user can accept in advance.
-    const ACCEPTABLE: [Harm; 9] = [
+    const ACCEPTABLE: [Harm; 11] = [
         Harm::OtherTable,
         Harm::OtherPosition,
         Harm::WeakerGuarantee,
         Harm::NoEligibleNode,
         Harm::LostRecords,
+        Harm::PositionWentBack,
+        Harm::TimeJump,
         Harm::Rejections,
         Harm::ANY_EMPTY_COLUMN,
         Harm::Filtered,
@@ -56,6 +62,8 @@ impl Harm {
             Harm::WeakerGuarantee => "weaker_guarantee",
             Harm::NoEligibleNode => "no_eligible_node",
             Harm::LostRecords => "lost_records",
+            Harm::PositionWentBack => "position_went_back",
+            Harm::TimeJump => "time_jump",
             Harm::Rejections => "rejections",
             Harm::EmptyColumn(_) => "empty_column",
             Harm::Filtered => "filtered",
@@ -91,7 +99,8 @@ impl Harm {
     /// Returns the harm that a node of release 0.4.0 reads in place of one that it does not know.
     pub(super) fn substitute(&self) -> Option<Harm> {
         match self {
-            Harm::WeakerGuarantee => Some(Harm::OtherPosition),
+            Harm::WeakerGuarantee | Harm::PositionWentBack => Some(Harm::OtherPosition),
+            Harm::TimeJump => Some(Harm::Rejections),
             Harm::NoEligibleNode => Some(Harm::Down),
             Harm::LostRecords => Some(Harm::FewerRecords),
             _ => None,
@@ -170,7 +179,12 @@ impl HarmedFlows {
             Harm::NoEligibleNode => "a placement that no node satisfies, which prevents a failover",
             Harm::EmptyColumn(name) => return format!("removes the column {name} from {}", self.flows()),
             Harm::Filtered => "another filter",
-            Harm::LostRecords | Harm::Rejections | Harm::FewerRecords | Harm::Down => self.harm.code(),
+            Harm::LostRecords
+            | Harm::PositionWentBack
+            | Harm::TimeJump
+            | Harm::Rejections
+            | Harm::FewerRecords
+            | Harm::Down => self.harm.code(),
         };
         format!("gives {} {effect}", self.flows())
     }
@@ -190,6 +204,10 @@ impl fmt::Display for HarmedFlows {
             Harm::WeakerGuarantee => write!(f, "{flows} now {have} a weaker guarantee, and may lose or repeat records"),
             Harm::NoEligibleNode => write!(f, "{flows} now require{s} labels that no node has, and cannot fail over"),
             Harm::LostRecords => write!(f, "{flows} {have} lost records"),
+            Harm::PositionWentBack => {
+                write!(f, "{flows} {have} gone back to an earlier position, and may store records twice")
+            }
+            Harm::TimeJump => write!(f, "{flows} now store{s} times that are more than a year from today"),
             Harm::Rejections => write!(f, "{flows} reject{s} far more records than before"),
             Harm::EmptyColumn(name) => write!(f, "{flows} no longer fill{s} the column {name}"),
             Harm::Filtered => write!(f, "{flows} filter{s} out far more records than before"),

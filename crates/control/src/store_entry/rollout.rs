@@ -139,6 +139,12 @@ pub struct Baseline {
     /// A hash of the source of the flow's positions. It is set only if the change replaces that source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<u32>,
+    /// The columns in `filled` that had times more than a year from the clock.
+    #[serde(default, skip_serializing_if = "ColumnSet::is_empty")]
+    pub distant: ColumnSet,
+    /// Whether the flow stored rows, and their positions never went back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_rising: bool,
     /// Whether the change has another filter, which may drop any share of the records.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_filter: bool,

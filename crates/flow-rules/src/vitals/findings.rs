@@ -7,7 +7,7 @@ use tenure_document::{
     moment::Moment,
 };
 
-use super::{BatchTimes, ColumnFill, ColumnSet, SkippedNumbers, lag::LagWatch};
+use super::{BatchTimes, ColumnFill, ColumnSet, Drift, DriftWatch, SkippedNumbers, lag::LagWatch};
 use crate::broker::LOSS_WARNING_PERIOD;
 
 /// Maximum number of columns that a reason names.
@@ -19,6 +19,8 @@ const MAX_LISTED_COLUMNS: usize = 10;
 pub struct DataMonitor {
     /// Receives every row.
     pub columns: ColumnFill,
+    /// Receives samples of the rows.
+    pub drift: Box<DriftWatch>,
     /// The recently skipped numbers, and the time until which they are reported.
     skipped: Option<Box<(SkippedNumbers, Moment)>>,
     lag: Option<Box<LagWatch>>,
@@ -27,6 +29,8 @@ pub struct DataMonitor {
 /// The state of a [`DataMonitor`], from which the reasons at any later time can be derived.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DataFindings {
+    /// It causes no problem, but a catalog compares it across an edit.
+    pub drift: Drift,
     emptied: Vec<(usize, Moment)>,
     never_filled: Option<usize>,
     skipped: Option<(SkippedNumbers, Moment)>,
@@ -52,6 +56,7 @@ impl DataMonitor {
     /// flow declares consecutive numbers, but its positions are not integers.
     pub fn findings(&self, has_other_positions: bool) -> Option<DataFindings> {
         let findings = DataFindings {
+            drift: self.drift.drift(),
             emptied: self.columns.emptied(),
             never_filled: self.columns.never_filled(),
             skipped: self.skipped.as_deref().copied(),

@@ -27,6 +27,7 @@ impl ClusterSnapshot {
             rows_per_second: records_per_second,
             last_record_age: status.last_record_age(now),
             columns: values.unwrap_or_default(),
+            drift: status.report.data.as_deref().map(|data| data.drift).unwrap_or_default(),
             has_loss: status.report.data.as_deref().map_or(Some(false), |data| {
                 data.missing.map(|_| data.problems.iter().any(|problem| problem.code == Code::RecordsMissing))
             }),

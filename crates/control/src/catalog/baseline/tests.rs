@@ -25,6 +25,7 @@ fn run(epoch: u64, seconds: u64, counts: [u64; 4]) -> FlowOutput {
         last_record_age: Some(Duration::ZERO),
         columns: ColumnValues::default(),
         has_loss: Some(false),
+        drift: Drift::NONE,
     }
 }
 
@@ -175,4 +176,23 @@ fn a_loss_is_a_harm_only_for_a_flow_that_resumed_without_losses() {
 fn an_approved_filter_may_also_reduce_the_number_of_records() {
     let (before, after) = (run(1, 600, [600, 0, 0, 0]), run(2, 20, [0, 0, 20, 0]));
     assert_eq!(harms(before, &usual(), after, &[Harm::Filtered]), "");
+}
+
+#[test]
+fn a_lower_position_or_a_distant_time_is_a_harm_only_if_the_flow_had_none_before() {
+    let (before, after) = (run(1, 600, [600, 0, 0, 0]), run(2, 10, [10, 0, 0, 0]));
+    let back = Drift { has_gone_back: true, ..Drift::NONE };
+    let sometimes = Drift { sometimes_distant: ColumnSet::of([1]), ..Drift::NONE };
+    let always = Drift { always_distant: ColumnSet::of([1]), ..sometimes };
+    for (earlier, later, expected) in [
+        (Drift::NONE, back, "PositionWentBack"),
+        (back, back, ""),
+        (Drift::NONE, always, "TimeJump"),
+        (Drift::NONE, sometimes, ""),
+        (sometimes, always, ""),
+        (always, Drift::NONE, ""),
+    ] {
+        let (before, after) = (FlowOutput { drift: earlier, ..before }, FlowOutput { drift: later, ..after });
+        assert_eq!(harms(before, &usual(), after, &[]), expected, "{earlier:?} and then {later:?}");
+    }
 }

@@ -228,6 +228,7 @@ impl World {
             last_record_age: (counts.rows > 0).then_some(Duration::ZERO),
             columns: ColumnValues { unfilled, sparse: unfilled },
             has_loss: Some(false),
+            drift: Default::default(),
         })
     }
 

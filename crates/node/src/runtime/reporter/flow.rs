@@ -311,9 +311,11 @@ impl Tracked {
         let open_since = if let Stage::Running { open_since, .. } = local.stage { open_since } else { None };
         // Read the counters first, so that the unfilled columns cover every row that the report counts.
         let rates = gauge.map(|gauge| self.rates(gauge)).unwrap_or_default();
+        let findings = gauge.and_then(Gauge::findings).unwrap_or_default();
         let data = DataHealth {
             problems: problems.data_problems(),
-            empty_columns: gauge.and_then(Gauge::findings).map_or(ColumnSet::NONE, |it| it.empty_columns(now)),
+            empty_columns: findings.empty_columns(now),
+            drift: findings.drift,
             unfilled_columns: ColumnSet(gauge.map_or(0, |gauge| gauge.unfilled_columns.load(Ordering::Relaxed))),
             sparse_columns: ColumnSet(gauge.map_or(0, |gauge| gauge.sparse_columns.load(Ordering::Relaxed))),
             ..detectors.sinks.map_or(DataHealth::GOOD, |sinks| sinks.health(&self.noted))
