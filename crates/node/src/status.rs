@@ -27,7 +27,7 @@ use tenure_document::{
     moment::Moment,
     token::Token,
 };
-use tenure_flow_rules::problems::ProblemSet;
+use tenure_flow_rules::{problems::ProblemSet, symptom::MAX_GREETING_RECORDS};
 
 pub use self::backlogs::{BacklogReport, ReportedBacklog, SpoolProblems};
 
@@ -192,6 +192,8 @@ pub struct Received {
 #[derive(Debug, Default)]
 pub struct Statuses {
     flows: HashMap<FlowId, FlowStatus>,
+    /// The mean time between the rows of each slow flow, in its latest earlier run that had enough of them.
+    intervals: HashMap<FlowId, Duration>,
     nodes: BTreeMap<NodeName, LastNodeReport>,
     last_series: u64,
 }
@@ -244,7 +246,11 @@ impl Statuses {
 
     /// Discards the status of a flow if it came from `node`, and returns whether it did.
     fn discard(&mut self, id: &FlowId, node: &NodeName) -> bool {
-        self.flows.get(id).is_some_and(|status| status.series.node == *node) && self.flows.remove(id).is_some()
+        let is_of_node = self.flows.get(id).is_some_and(|status| status.series.node == *node);
+        if let Some(status) = is_of_node.then(|| self.flows.remove(id)).flatten() {
+            note_interval(&mut self.intervals, &status);
+        }
+        is_of_node
     }
 
     fn receive_flow(&mut self, now: Moment, report: FlowReport, series: &Arc<Series>) -> Option<FlowId> {
@@ -265,6 +271,8 @@ impl Statuses {
         let is_same = is_same_stage && has_same_problems && known.report.reason == status.report.reason;
         if is_same_stage {
             status.since = known.since;
+        } else {
+            note_interval(&mut self.intervals, known);
         }
         // Keep the ID that shares its memory with the map's key.
         std::mem::swap(&mut status.report.flow, &mut known.report.flow);
@@ -301,7 +309,23 @@ impl Statuses {
     /// Discards the report of a flow that was removed.
     pub fn forget(&mut self, id: &FlowId) {
         self.flows.remove(id);
+        self.intervals.remove(id);
     }
+
+    /// Returns the mean time between a flow's rows before its current run, if that was longer than a second.
+    pub fn earlier_interval(&self, id: &FlowId) -> Option<Duration> {
+        self.intervals.get(id).copied()
+    }
+}
+
+/// Remembers the rate of a run that has ended, because the next run of a slow feed needs minutes to show it again.
+fn note_interval(intervals: &mut HashMap<FlowId, Duration>, FlowStatus { report, .. }: &FlowStatus) {
+    let active_ms = report.open_for_ms.zip(report.last_record_age_ms).map(|(open, age)| open.saturating_sub(age));
+    let Some(active_ms) = active_ms.filter(|_| report.rates.committed > MAX_GREETING_RECORDS) else { return };
+    match Duration::from_millis(active_ms / report.rates.committed) {
+        interval if interval > Duration::from_secs(1) => intervals.insert(report.flow.clone(), interval),
+        _ => intervals.remove(&report.flow),
+    };
 }
 
 impl Series {

@@ -60,6 +60,8 @@ pub struct FlowOutput {
     pub rows_per_second: f64,
     /// The time since the last record.
     pub last_record_age: Option<Duration>,
+    /// The mean time between the rows of an earlier run, if the feed is slow.
+    pub earlier_interval: Option<Duration>,
     /// The state of the columns.
     pub columns: ColumnValues,
     /// Whether the flow has the problem `records_missing`. `None` until its holder has read the gap ledger.
@@ -89,13 +91,12 @@ impl FlowOutput {
     /// Returns the usual time between two rows, or `None` if the feed is quiet.
     pub(super) fn interval(&self, document: &Document) -> Option<Duration> {
         let arrived = self.counts.arrived(self.counts.has_mostly_repeats());
-        let (silence, pause) = (self.last_record_age?.saturating_sub(REPORT_DELAY), batch_period(document));
-        let active = self.lasted.saturating_sub(silence);
+        let silence = self.last_record_age.unwrap_or(self.lasted).saturating_sub(REPORT_DELAY);
+        let (active, pause) = (self.lasted.saturating_sub(silence), batch_period(document));
         // A few rows at the start of a run may be only a greeting.
-        if arrived == 0 || (arrived <= MAX_GREETING_RECORDS && active < MIN_RECORDS_TIMEOUT) {
-            return None;
-        }
-        let mean = active.div_f64(arrived as f64);
+        let is_too_early = arrived == 0 || (arrived <= MAX_GREETING_RECORDS && active < MIN_RECORDS_TIMEOUT);
+        let own = self.last_record_age.filter(|_| !is_too_early).map(|_| active.div_f64(arrived as f64));
+        let mean = own.or(self.earlier_interval)?;
         if silence > (mean.max(pause) * QUIET_INTERVALS).max(REPORT_DELAY) {
             return None;
         }

@@ -26,6 +26,7 @@ impl ClusterSnapshot {
             counts: RecordCounts { rows: committed, rejected, filtered, repeated },
             rows_per_second: records_per_second,
             last_record_age: status.last_record_age(now),
+            earlier_interval: self.statuses().earlier_interval(id),
             columns: values.unwrap_or_default(),
             drift: status.report.data.as_deref().map(|data| data.drift).unwrap_or_default(),
             has_loss: status.report.data.as_deref().map_or(Some(false), |data| {

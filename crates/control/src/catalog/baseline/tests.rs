@@ -23,6 +23,7 @@ fn run(epoch: u64, seconds: u64, counts: [u64; 4]) -> FlowOutput {
         counts: RecordCounts { rows, rejected, filtered, repeated },
         rows_per_second: 0.0,
         last_record_age: Some(Duration::ZERO),
+        earlier_interval: None,
         columns: ColumnValues::default(),
         has_loss: Some(false),
         drift: Drift::NONE,
@@ -195,4 +196,13 @@ fn a_lower_position_or_a_distant_time_is_a_harm_only_if_the_flow_had_none_before
         let (before, after) = (FlowOutput { drift: earlier, ..before }, FlowOutput { drift: later, ..after });
         assert_eq!(harms(before, &usual(), after, &[]), expected, "{earlier:?} and then {later:?}");
     }
+}
+
+#[test]
+fn a_slow_feed_that_has_just_restarted_is_judged_by_its_earlier_rate() {
+    let silent = |epoch, seconds| FlowOutput { last_record_age: None, ..run(epoch, seconds, [0; 4]) };
+    let slow = |output| FlowOutput { earlier_interval: Some(Duration::from_secs(60)), ..output };
+    assert_eq!(harms(silent(1, 30), &usual(), silent(2, 480), &[]), "");
+    assert_eq!(harms(slow(silent(1, 30)), &usual(), silent(2, 480), &[]), "FewerRecords");
+    assert_eq!(harms(slow(silent(1, 600)), &usual(), silent(2, 480), &[]), "", "the feed has gone quiet");
 }

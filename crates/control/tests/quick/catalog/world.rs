@@ -226,6 +226,7 @@ impl World {
             counts,
             rows_per_second: 0.0,
             last_record_age: (counts.rows > 0).then_some(Duration::ZERO),
+            earlier_interval: None,
             columns: ColumnValues { unfilled, sparse: unfilled },
             has_loss: Some(false),
             drift: Default::default(),
