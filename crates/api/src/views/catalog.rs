@@ -106,6 +106,9 @@ pub struct CatalogView {
     /// Older failed waves (batches of changes) that are also holding back changes. Each must be approved separately.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldView>,
+    /// The flows that have not recovered since the current version changed them. They were too few to stop its rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub harmed_flows: Option<HeldView>,
     /// The effects that the current version has without an approval, because its guard was not strict.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub effects: Vec<EffectView>,
@@ -280,6 +283,7 @@ impl CatalogView {
                 .and_then(|it| it.pending_wave.as_ref())
                 .map(|it| PendingWaveView::of(it, snapshot, now)),
             failed_wave: status.and_then(|status| status.failed_wave.as_ref()).map(held),
+            harmed_flows: status.and_then(|status| status.harmed_flows.as_ref()).map(held),
             earlier_failed_waves: status.iter().flat_map(|it| &it.earlier_failed_waves).map(held).collect(),
         })
     }

@@ -16,6 +16,15 @@ impl Wave {
         self.flows.len() - self.carried.len()
     }
 
+    /// Returns a wave that changes nothing, and has only the flows with these indexes.
+    pub(super) fn rest(&self, harmed: &BTreeSet<usize>) -> Option<Box<Wave>> {
+        let (flows, baselines, columns, weakened, unplaceable, carried, harmed_by_change) = Default::default();
+        let mut rest =
+            Wave { flows, baselines, columns, weakened, unplaceable, carried, harmed_by_change, ..self.clone() };
+        rest.carry(self, harmed);
+        (!harmed.is_empty()).then(|| Box::new(rest))
+    }
+
     /// Adds the flows of `last` that have these indexes.
     pub(super) fn carry(&mut self, last: &Wave, harmed: &BTreeSet<usize>) {
         for index in harmed.iter().copied().take(MAX_CARRIED_FLOWS) {

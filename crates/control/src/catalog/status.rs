@@ -54,6 +54,9 @@ pub struct CatalogStatus {
     /// entry lists the harmed flows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldFlows>,
+    /// The flows that the current version has harmed, although they were too few to stop its rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub harmed_flows: Option<HeldFlows>,
     /// The number of flow updates that are on hold because an earlier group of updates (a wave) failed.
     pub held_changes: usize,
     /// The flows that `missing` counts.

@@ -182,6 +182,19 @@ impl Wave {
         }
     }
 
+    /// Returns the indexes of the flows that have any harm, and a description of those harms.
+    pub(super) fn harmed<'d>(
+        &self,
+        case: &WaveCase<'_>,
+        document: impl Fn(&FlowId) -> Option<&'d Document>,
+    ) -> (BTreeSet<usize>, WaveReport) {
+        let of_flow = |(index, id)| {
+            Some((index, Vec::from_iter(self.findings(case, index, document(id)?).into_iter().map(|it| it.harm))))
+        };
+        let harms = Harms::from_iter(self.flows.iter().enumerate().filter_map(of_flow).filter(|it| !it.1.is_empty()));
+        (harms.keys().copied().collect(), self.report(&harms))
+    }
+
     fn findings(&self, case: &WaveCase<'_>, index: usize, document: &Document) -> Vec<Finding> {
         let (id, baseline) = (&self.flows[index], self.baselines.get(index).and_then(Option::as_ref));
         let mut findings = baseline.map_or_else(Vec::new, |baseline| {

@@ -162,6 +162,9 @@ pub struct CatalogSync {
     /// What the current version has changed although its rollout was lenient.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unapproved: Option<UnapprovedEffects>,
+    /// The flows whose harm the latest wave of the current version has tolerated, until they recover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tolerated: Option<Box<Wave>>,
     /// Whether a user has paused the changes to existing flows.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
@@ -209,7 +212,7 @@ impl CatalogSync {
 
     /// Starts the rollout of a new version.
     pub fn start_version(&mut self, rollout: Rollout) {
-        (self.rollout, self.unapproved) = (Some(rollout), None);
+        (self.rollout, self.unapproved, self.tolerated) = (Some(rollout), None, None);
         // A loss is reported for 24 hours, so it would keep an earlier wave from passing after this version has fixed it.
         let baselines =
             self.wave.iter_mut().chain(&mut self.parked).flat_map(|wave| wave.baselines.iter_mut().flatten());
@@ -234,7 +237,7 @@ impl CatalogSync {
             }
         }
         self.retain_waves(|wave| wave.kind == WaveKind::Rows);
-        self.unapproved = None;
+        (self.unapproved, self.tolerated) = (None, None);
         (self.rollout, self.is_paused) = (Some(Rollout { skips_waves: true, restored, ..Rollout::default() }), false);
     }
 

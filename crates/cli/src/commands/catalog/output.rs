@@ -55,6 +55,10 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
     );
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(view.effects.iter().map(|it| ("warning", format!("this version {}", printable(&it.detail)))));
+    facts.extend(view.harmed_flows.iter().map(|harmed| {
+        let flows = format!("not recovered since this version changed them: {}", abbreviated(&harmed.flows));
+        ("harmed", Vec::from_iter([flows].into_iter().chain(harmed.harms.iter().map(harm))).join("\n"))
+    }));
     facts.extend(bad(&view.bad, MAX_LISTED));
     facts.extend(missing(view));
     facts.extend(view.removals.iter().map(|held| {

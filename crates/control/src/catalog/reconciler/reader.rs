@@ -207,6 +207,7 @@ impl Reader {
             pending_wave: self.pending_wave(case),
             failed_wave: failed_waves.next(),
             earlier_failed_waves: failed_waves.collect(),
+            harmed_flows: self.harmed_flows(case),
             held_changes,
             missing_rows: self.removals.forecast(now, next_read, sync, &catalog.value.document),
         }

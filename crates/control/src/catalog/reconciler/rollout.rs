@@ -7,7 +7,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tenure_document::{flow::guarantees::guarantees, id::FlowId};
+use tenure_document::{
+    flow::{Document, guarantees::guarantees},
+    id::FlowId,
+};
 
 use super::{CatalogCase, reader::Reader};
 use crate::catalog::{
@@ -15,7 +18,7 @@ use crate::catalog::{
     UnapprovedEffects, Wave, WaveKind,
     effects::{changes_filter, is_weaker, loses_nodes},
     survey::is_kept_by,
-    waves::{self, EVALUATION_DELAY, FIRST_WAVE_SIZE, MAX_PARKED, MAX_PARKED_FLOWS, WaveCase, WaveOutcome},
+    waves::{self, EVALUATION_DELAY, FIRST_WAVE_SIZE, MAX_PARKED, MAX_PARKED_FLOWS, WaveCase, WaveOutcome, WaveReport},
 };
 
 use crate::{cluster_state::Stored, store_entry::Flow};
@@ -43,6 +46,16 @@ impl Reader {
 
     /// Records the waves that have failed, drops those that have passed, and starts the next wave if it may start.
     pub(super) fn next_wave(&self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
+        sync.tolerated = sync.tolerated.take().and_then(|wave| wave.rest(&self.still_harmed(case, &wave).0));
+        self.replace_waves(case, sync);
+        // The next wave of the version judges these flows together with its own.
+        let next = sync.wave.as_mut().filter(|wave| wave.kind == WaveKind::Later && wave.since == case.known.at);
+        if let Some((next, tolerated)) = next.and_then(|next| Some((next, sync.tolerated.take()?))) {
+            next.carry(&tolerated, &tolerated.carried);
+        }
+    }
+
+    fn replace_waves(&self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
         for mut wave in std::mem::take(&mut sync.parked) {
             match self.judge(case, &mut wave, sync) {
                 Some(WaveOutcome::Passed(_) | WaveOutcome::Ended) => (),
@@ -60,9 +73,10 @@ impl Reader {
             Some(WaveOutcome::Passed(harmed)) => {
                 let is_of_version = wave.kind != WaveKind::Rows && wave.since >= case.catalog.modified;
                 sync.rollout.iter_mut().for_each(|rollout| rollout.has_passed_wave |= is_of_version);
-                let mut next = self.plan_wave(case, sync, &sync.parked, Some(&wave));
-                next.iter_mut().filter(|_| is_of_version).for_each(|next| next.carry(&wave, &harmed));
-                next
+                if is_of_version {
+                    sync.tolerated = wave.rest(&harmed);
+                }
+                self.plan_wave(case, sync, &sync.parked, Some(&wave))
             }
             Some(WaveOutcome::Ended) => self.plan_wave(case, sync, &sync.parked, None),
             Some(WaveOutcome::Waiting(_) | WaveOutcome::Failed(_)) => self.park(case, sync, wave),
@@ -257,20 +271,42 @@ impl Reader {
         if waited < EVALUATION_DELAY && !wave.has_failed {
             return None;
         }
-        let document = |id: &FlowId| {
-            let flow = case.known.state.flows.get(id).filter(|flow| is_kept_by(&flow.value, &self.owner))?;
-            Some(&*flow.value.document)
-        };
+        Some(self.with_case(case, wave, waited, |known| wave.outcome(known, |id| self.document(case, id))))
+    }
+
+    /// Returns the flows that a rollout has tolerated, and that have not recovered.
+    pub(super) fn harmed_flows(&self, case: CatalogCase<'_>) -> Option<HeldFlows> {
+        let wave = case.sync.tolerated.as_ref()?;
+        let (indexes, report) = self.still_harmed(case, wave);
+        (!indexes.is_empty()).then(|| HeldFlows { harms: report.harms, ..HeldFlows::new(&report.flows, wave.digest()) })
+    }
+
+    fn still_harmed(&self, case: CatalogCase<'_>, wave: &Wave) -> (BTreeSet<usize>, WaveReport) {
+        self.with_case(case, wave, Duration::MAX, |known| wave.harmed(known, |id| self.document(case, id)))
+    }
+
+    fn document<'c>(&self, case: CatalogCase<'c>, id: &FlowId) -> Option<&'c Document> {
+        let flow = case.known.state.flows.get(id).filter(|flow| is_kept_by(&flow.value, &self.owner))?;
+        Some(&*flow.value.document)
+    }
+
+    fn with_case<T>(
+        &self,
+        case: CatalogCase<'_>,
+        wave: &Wave,
+        waited: Duration,
+        judge: impl FnOnce(&WaveCase<'_>) -> T,
+    ) -> T {
         let accepted = &case.sync.rollout.as_ref().map(Rollout::accepted).unwrap_or_default();
         let (state, activity, output) = (case.known.state, case.known.activity, case.known.output);
         let is_changed = &|flow: &Stored<Arc<Flow>>| {
             flow.modified > case.catalog.modified.min(wave.since) && is_kept_by(&flow.value, &self.owner)
         };
-        Some(wave.outcome(&WaveCase { waited, accepted, state, is_changed, activity, output }, document))
+        judge(&WaveCase { waited, accepted, state, is_changed, activity, output })
     }
 
     fn keeps(&self, case: CatalogCase<'_>, id: &FlowId) -> bool {
-        case.known.state.flows.get(id).is_some_and(|flow| is_kept_by(&flow.value, &self.owner))
+        self.document(case, id).is_some()
     }
 }
 
