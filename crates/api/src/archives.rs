@@ -20,7 +20,10 @@ use tenure_document::{
 };
 use tenure_identity::http::NeighbourClients;
 use tenure_node::read_model::{ClusterSnapshot, ObservedFlow};
-use tenure_pipeline::{connectors::Connectors, sink::archive::Archive};
+use tenure_pipeline::{
+    connectors::Connectors,
+    sink::{archive::Archive, ledger::LedgerError},
+};
 use tokio::{sync::Semaphore, time::timeout};
 
 use crate::{problem::Problem, request};
@@ -153,6 +156,14 @@ pub(crate) async fn read_forwarded<Q: ArchiveQuery>(
     let ForwardedRead::<Q> { document, query } = serde_json::from_slice(&request::body(body).await?)
         .map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", format!("body: {error}")))?;
     Ok(Json(archives.read(&document, &query).await))
+}
+
+/// Describes why a gap ledger could not be read.
+pub(crate) fn ledger_cause(error: LedgerError) -> String {
+    match error {
+        LedgerError::Unavailable(why) => why,
+        LedgerError::Failed(reason) => reason.detail,
+    }
 }
 
 /// Returns whether a GET request for `path` reads a database, and may therefore take longer than other reads.

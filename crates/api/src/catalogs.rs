@@ -124,8 +124,13 @@ pub(crate) async fn put(
     }
     let accepted = query.accept.iter().flat_map(|list| list.split(',')).map(str::parse).collect::<Result<_, _>>();
     let accepted = accepted.map_err(|why: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", why))?;
-    let options =
-        CatalogOptions { keep_positions: query.keep_positions, guard: query.guard, accepted, force: query.force };
+    let options = CatalogOptions {
+        keep_positions: query.keep_positions,
+        guard: query.guard,
+        accepted,
+        force: query.force,
+        ..CatalogOptions::default()
+    };
     let (catalogs, is_strict) = (app.backend.catalogs()?, options.is_strict_for(&document));
     let effects;
     let (effect, revision, positions, positions_error, preview) = if query.dry_run {

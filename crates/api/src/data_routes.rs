@@ -22,6 +22,7 @@ use crate::{
     parcels,
     rejected::RejectedQuery,
     rejected_flows::RejectedCountQuery,
+    rewinds::RewindQuery,
     serve, tail,
     uploads::Uploads,
     usage,
@@ -67,5 +68,6 @@ pub(crate) fn archive_routes(archives: &Archives) -> Router {
         .route(&format!("{ARCHIVES_PATH}{}", RejectedQuery::NAME), post(read_forwarded::<RejectedQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", RejectedCountQuery::NAME), post(read_forwarded::<RejectedCountQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", ColumnsQuery::NAME), post(read_forwarded::<ColumnsQuery>))
+        .route(&format!("{ARCHIVES_PATH}{}", RewindQuery::NAME), post(read_forwarded::<RewindQuery>))
         .with_state(archives.clone())
 }

@@ -15,14 +15,14 @@ use tenure_document::{
 };
 use tenure_flow_rules::gap::{Gap, SinkTime, availability::Uptime};
 use tenure_node::{backend::labels::LabelSelector, calendar::Calendar};
-use tenure_pipeline::sink::{archive::Archive, ledger::LedgerError};
+use tenure_pipeline::sink::archive::Archive;
 use tokio::time::{Instant, timeout_at};
 use utoipa::IntoParams;
 
 use self::timeline::{GapSubject, Period};
 use crate::{
     app::{App, Shared},
-    archives::{ArchiveLocation, ArchiveQuery, timestamp},
+    archives::{ArchiveLocation, ArchiveQuery, ledger_cause, timestamp},
     flows::not_found,
     problem::{Problem, ProblemView},
     request::{Params, Path, flow_id},
@@ -273,10 +273,7 @@ impl ArchiveQuery for GapQuery {
         let (mut reply, mut groups) = (GapReply::default(), vec![&self.flows[..]]);
         while let Some(subjects) = groups.pop() {
             let ids = subjects.iter().map(|subject| subject.flow.clone()).collect();
-            let stored = archive.gaps(ids, self.window_ms, MAX_GAPS_PER_QUERY).await.map_err(|error| match error {
-                LedgerError::Unavailable(why) => why,
-                LedgerError::Failed(reason) => reason.detail,
-            })?;
+            let stored = archive.gaps(ids, self.window_ms, MAX_GAPS_PER_QUERY).await.map_err(ledger_cause)?;
             let is_cut = stored.gaps.len() >= MAX_GAPS_PER_QUERY;
             if is_cut && subjects.len() > 1 {
                 groups.extend(subjects.chunks(subjects.len().div_ceil(4)));

@@ -44,6 +44,7 @@ mod rejected;
 mod rejected_flows;
 pub mod relay;
 pub mod request;
+mod rewinds;
 mod rollouts;
 mod seek;
 pub mod serve;

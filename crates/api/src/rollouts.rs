@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use axum::{Json, body::Body, extract::State};
 use serde::Deserialize;
-use tenure_node::backend::{BackendError, CatalogChange, Rollback, rollback_target};
+use tenure_document::id::FlowId;
+use tenure_node::backend::{BackendError, CatalogChange, CatalogOptions, Rollback, rollback_target};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
@@ -30,6 +31,10 @@ pub(crate) struct RollbackOptions {
     /// Carry the position of each flow over to the restored table, for example after renaming a table back.
     #[serde(default)]
     keep_positions: bool,
+    /// Rewind each changed flow to the position that it had before the replaced versions, so that it fetches the records
+    /// again that they have missed.
+    #[serde(default)]
+    rewind: bool,
     /// Report what the rollback would do, without changing anything.
     #[serde(default)]
     dry_run: bool,
@@ -79,20 +84,34 @@ pub(crate) async fn roll_back(
     By(caller): By,
     body: Body,
 ) -> Result<Json<RollbackView>, Problem> {
-    let RollbackOptions { to, keep_positions, dry_run } = request::options(body).await?;
+    let RollbackOptions { mut to, keep_positions, rewind, dry_run } = request::options(body).await?;
     let (catalog, catalogs) = (catalog_name(&name)?, app.backend.catalogs()?);
     let mut view = RollbackView { name, ..RollbackView::default() };
-    if dry_run {
-        let target = rollback_target(app.backend.read_model().snapshot().records(), &catalog, to)?.cloned();
-        if let Some(target) = target {
-            let preview = catalogs.check_catalog(target.document, keep_positions).await?;
+    let (target, current) = {
+        let snapshot = app.backend.read_model().snapshot();
+        let target = (dry_run || rewind).then(|| rollback_target(snapshot.records(), &catalog, to)).transpose()?;
+        (target.flatten().cloned(), snapshot.records().catalogs.get(&catalog).map(|it| Arc::clone(&it.value)))
+    };
+    if let Some((target, current)) = target.zip(current) {
+        let (number, preview) = (target.version.number, catalogs.check_catalog(target.document, keep_positions).await?);
+        if rewind {
+            let unknown =
+                || BackendError::WrongState(format!("cannot rewind: the end of version {number} is not recorded"));
+            let changed = preview.survey.changed.values().map(|document| &**document).collect();
+            (to, view.rewinds) =
+                (Some(number), app.plan_rewinds(changed, current.replaced_at(number).ok_or_else(unknown)?).await?);
+        }
+        if dry_run {
             view.diff = Some(app.diff(preview.survey.documents()).await);
             view.positions = preview.positions.iter().map(|(flow, it)| PositionChangeView::of(flow, it)).collect();
-            (view.restores, view.changes) = (Some(target.version.number), FieldChangeView::all(preview.changes));
+            (view.restores, view.changes) = (Some(number), FieldChangeView::all(preview.changes));
         }
-    } else {
-        let Rollback { restores, changes, revision } =
-            catalogs.roll_back_catalog(catalog, to, keep_positions, caller).await?;
+    }
+    if !dry_run {
+        let rewinds =
+            view.rewinds.iter().filter_map(|it| FlowId::new(&it.flow).ok().zip(it.position.clone())).collect();
+        let options = CatalogOptions { rewinds, ..CatalogOptions::keeping(keep_positions) };
+        let Rollback { restores, changes, revision } = catalogs.roll_back_catalog(catalog, to, options, caller).await?;
         (view.restores, view.changes, view.revision) = (restores, FieldChangeView::all(changes), Some(revision.0));
     }
     let outcome = if view.restores.is_some() { "rolled_back" } else { "unchanged" };

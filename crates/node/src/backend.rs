@@ -152,12 +152,12 @@ pub trait CatalogBackend: Send + Sync {
     ) -> BoxFuture<'_, Result<Revision, BackendError>>;
 
     /// Restores version `to` of a catalog, or else the last version that has reached all flows. The flows are changed
-    /// without waves. With `keep`, they carry their positions over.
+    /// without waves.
     fn roll_back_catalog(
         &self,
         name: CatalogName,
         to: Option<u64>,
-        keep: bool,
+        options: CatalogOptions,
         caller: Caller,
     ) -> BoxFuture<'_, Result<Rollback, BackendError>>;
 
@@ -341,6 +341,8 @@ pub struct CatalogOptions {
     pub guard: Option<RolloutGuard>,
     /// The harms that are approved in advance.
     pub accepted: Vec<Harm>,
+    /// For a rollback, the position from which each of these flows reads its feed again.
+    pub rewinds: BTreeMap<FlowId, String>,
     /// Whether the document may be one that was rolled back.
     pub force: bool,
 }

@@ -148,7 +148,16 @@ impl Operators<'_> {
     fn roll_back(&mut self, before: &[Flow]) {
         let name = self.scenario.document.catalog.clone();
         self.scenario.cluster.call(0, async move |server| {
-            drop(server.roll_back_catalog(name, None, false, Caller::default()).await);
+            drop(
+                server
+                    .roll_back_catalog(
+                        name,
+                        None,
+                        tenure_node::backend::CatalogOptions::keeping(false),
+                        Caller::default(),
+                    )
+                    .await,
+            );
         });
         self.disturb(REQUEST_TIMEOUT / 2, ROLLBACK_TIMEOUT);
         let changed = self.changed_since(before);

@@ -7,7 +7,10 @@ use tenure_flow_rules::gap::{
     GapKind::{self, *},
     GapRecords, MAX_GAPS_PER_FLOW,
 };
-use tenure_pipeline::sink::archive::{RejectedOrder, StoredGaps, StoredRejected};
+use tenure_pipeline::sink::{
+    archive::{RejectedOrder, StoredGaps, StoredRejected},
+    ledger::LedgerError,
+};
 
 use super::{timeline::*, *};
 

@@ -122,6 +122,22 @@ pub struct RollbackView {
     /// The flows whose positions the rollback concerns. Present only in a dry run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub positions: Vec<PositionChangeView>,
+    /// With `rewind`, the flows whose pipelines the rollback changes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rewinds: Vec<RewindView>,
+}
+
+/// How a rollback rewinds one flow.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RewindView {
+    /// The flow's ID.
+    pub flow: String,
+    /// The position that the flow had before the change; null if the flow is not rewound.
+    pub position: Option<String>,
+    /// Whether the records that the flow has stored since that position get a second row, because it has no `on_conflict`.
+    pub may_repeat: bool,
+    /// The reason why the flow is not rewound.
+    pub skipped: Option<String>,
 }
 
 impl RolloutView {

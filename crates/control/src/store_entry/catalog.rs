@@ -92,6 +92,12 @@ impl Catalog {
         (next.number == own + 1 && next.restores.is_some()).then_some(own)
     }
 
+    /// Returns the time at which a newer version replaced the version `number`, in Unix milliseconds.
+    pub fn replaced_at(&self, number: u64) -> Option<i64> {
+        let mut versions = self.earlier.iter().map(|it| &it.version).chain([&self.version]);
+        Some(versions.find(|version| version.number == number + 1)?.stamp.as_ref()?.at_ms)
+    }
+
     /// Returns the version that a rollback restores, or `None` if the catalog already has that document. Without `to`,
     /// this is the last version that has reached all flows.
     ///

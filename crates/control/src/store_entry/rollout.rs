@@ -24,6 +24,9 @@ pub struct Rollout {
     pub skips_waves: bool,
     /// The fields that the rollback restores. A change to any other field comes from the rows, and still needs waves.
     pub restored: ChangedFields,
+    /// The positions to which the rollback rewinds the flows that it has not changed yet.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub rewinds: BTreeMap<FlowId, String>,
     /// Whether the version restarts flows, and no earlier wave is left that would judge them.
     pub needs_check: bool,
     /// Whether all flows have the version, although the last wave may not have passed yet.

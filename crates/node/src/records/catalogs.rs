@@ -21,7 +21,13 @@ use super::{
     as_seen, encode, holds, join, keys, plans,
     requests::{self, FlowAsRead},
 };
-use crate::backend::{ApplyEffect, BackendError, CatalogOptions};
+use crate::{
+    backend::{ApplyEffect, BackendError, CatalogOptions, FlowChange},
+    compat,
+};
+
+/// Maximum size of the IDs and positions of the flows that one rollback rewinds. They share one store entry.
+const MAX_REWIND_BYTES: usize = 256 * 1024;
 
 /// A request to store a catalog's document.
 #[derive(Clone, Copy)]
@@ -77,7 +83,9 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
     let is_changing = changes_flows(state, document);
     let stored = state.catalogs.get(name).map(|existing| &*existing.value);
     if let Some((stored, target)) = stored.zip(restores) {
+        check_rewinds(state, options)?;
         sync.start_rollback(restored_fields(stored, target));
+        sync.rollout.iter_mut().for_each(|rollout| rollout.rewinds = options.rewinds.clone());
     } else if is_changing && (effect == ApplyEffect::Updated || effect == ApplyEffect::Created && is_strict) {
         sync.start_version(Rollout::new(!is_strict));
     }
@@ -93,6 +101,19 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
         join(&mut txn, &put_sync(state, name, Some(&sync)));
     }
     Ok((effect, txn))
+}
+
+fn check_rewinds(state: &ClusterState, CatalogOptions { rewinds, .. }: &CatalogOptions) -> Result<(), BackendError> {
+    let older = state.versions().find(|(_, version)| !rewinds.is_empty() && !compat::rewinds_flows(version));
+    let why = match older {
+        Some((node, version)) => format!("the node {node} runs release {version}"),
+        None if encode(rewinds).len() > MAX_REWIND_BYTES => format!("{} flows are too many", rewinds.len()),
+        None => return Ok(()),
+    };
+    Err(BackendError::WrongState(format!(
+        "cannot rewind the flows, because {why}; list their positions with --dry-run, roll back without --rewind, and \
+         use `tenure flow seek`"
+    )))
 }
 
 fn check_applicable(state: &ClusterState, document: &CatalogDocument) -> Result<(), BackendError> {
@@ -172,6 +193,7 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit, now_ms: i64) -> Resu
         let keep = state.syncs.get(&owner.catalog).is_some_and(|sync| sync.value.keeps_position(&document.id));
         let bad = |error: BackendError| BadRow::of(document.id.clone(), error.to_string());
         let flow = with_document(state, seen(&document.id), document, keep).map_err(bad)?;
+        let flow = rewound(state, &owner.catalog, flow);
         let flow = holds::applied_to(state, seen(&document.id).map(|it| it.flow), flow, now_ms);
         write(&document.id, Flow { owner: Some(owner.clone()), ..flow });
     }
@@ -179,6 +201,19 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit, now_ms: i64) -> Resu
         write(id, requests::forgotten(&existing.value, false));
     }
     Ok(txn)
+}
+
+/// Adds the seek that a rollback has requested. It shares a commit with the restored document, so that neither version
+/// stores a record before the rewind.
+fn rewound(state: &ClusterState, catalog: &CatalogName, flow: Flow) -> Flow {
+    let (id, lineage) = (&flow.document.id, state.cluster.as_ref().map_or(0, |cluster| cluster.value.lineage));
+    let sought = || {
+        let (sync, existing) = (state.syncs.get(catalog)?, state.flows.get(id)?);
+        let seek = FlowChange::Seek { position: sync.value.rollout.as_ref()?.rewinds.get(id)?.clone() };
+        let seen = FlowAsRead { flow: &flow, ..FlowAsRead::from_state(state, id, existing) };
+        requests::changed(id, seen, &seek, lineage, existing.modified.max(sync.modified)).ok()?
+    };
+    sought().unwrap_or(flow)
 }
 
 /// Returns the flow's store entry with `document` applied, exactly as if a user had run `apply`. Other settings that

@@ -5,7 +5,7 @@ use std::time::Instant;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::json;
-use tenure_api::views::{CatalogLine, RollbackView, RolloutState};
+use tenure_api::views::{CatalogLine, RewindView, RollbackView, RolloutState};
 
 use super::{POLL_INTERVAL, READ_TIMEOUT, output};
 use crate::commands::{
@@ -33,6 +33,10 @@ pub(in crate::commands) struct Rollback {
     /// Carry the position of each flow over to the restored table. Use this only if you have renamed the table back.
     #[arg(long)]
     keep_positions: bool,
+    /// Also rewind each changed flow to the position that it had before the bad version, so that it fetches the missed
+    /// records again. Without `on_conflict`, the records that the bad version did store are stored twice.
+    #[arg(long, conflicts_with = "keep_positions")]
+    rewind: bool,
     #[command(flatten)]
     note: Note,
     #[command(flatten)]
@@ -64,6 +68,7 @@ impl Rollback {
                 "a flow that returns to an earlier position field stores the records that it has read since then again",
             );
         }
+        warn_of_repeats(&view.rewinds);
         let status = if self.dry_run { None } else { Some(wait_for_flows(client, name).await?) };
         if client.format != Format::Table {
             return show::json(client.format, &RolledBack { view, status });
@@ -73,7 +78,7 @@ impl Rollback {
         if status.paused {
             note(&format!("{name} is still paused; run `tenure catalog resume {name}` to change its flows"));
         }
-        if view.restores.is_some() {
+        if view.restores.is_some() && !self.rewind {
             note(
                 "a rollback changes no stored rows; `tenure flow rejected` lists the records that await a replay, and \
                  `tenure flow seek` reads records again",
@@ -84,18 +89,32 @@ impl Rollback {
 
     async fn ask_about_positions(&self, client: &Client) -> Result<(), Failure> {
         // The rollback itself reports any error, and must also work while the list cannot be read.
-        let changes = self.send(client, true).await.map(|forecast| forecast.positions).unwrap_or_default();
-        if !changes.iter().any(positions::may_start_again) {
+        let RollbackView { positions: changes, rewinds, .. } = self.send(client, true).await.unwrap_or_default();
+        if !changes.iter().any(positions::may_start_again) && !rewinds.iter().any(|it| it.may_repeat) {
             return Ok(());
         }
+        warn_of_repeats(&rewinds);
         positions::warn(&Vec::from_iter(&changes));
         self.confirm.ask(&format!("Roll {} back?", self.name))
     }
 
     async fn send(&self, client: &Client, dry_run: bool) -> Result<RollbackView, Failure> {
-        let body = json!({ "to": self.to, "keep_positions": self.keep_positions, "dry_run": dry_run });
+        let mut body = json!({ "to": self.to, "keep_positions": self.keep_positions, "dry_run": dry_run });
+        // A server of release 0.4.0 rejects a request that has this field.
+        if self.rewind {
+            body["rewind"] = json!(true);
+        }
         let sent = client.post(&["v1", "catalogs", &self.name, "rollback"], Some(&body)).await;
         sent.map_err(|failure| failure.if_no_route_before("0.4.0", "roll a catalog back"))
+    }
+}
+
+fn warn_of_repeats(rewinds: &[RewindView]) {
+    if let flows @ 1.. = rewinds.iter().filter(|it| it.may_repeat).count() {
+        warning(&format!(
+            "the rewind of {} without `on_conflict` stores a second row for each record that the bad version has stored",
+            show::count(flows, "flow")
+        ));
     }
 }
 
@@ -107,6 +126,12 @@ fn print_plan(view: &RollbackView, dry_run: bool) -> Result<(), Failure> {
         ));
     };
     show::line(format!("{name} {} to version {version}", if dry_run { "would return" } else { "is returning" }))?;
+    for RewindView { flow, position, skipped, .. } in &view.rewinds {
+        show::line(match position {
+            Some(position) => format!("  {flow}: back to position {position}"),
+            None => format!("  {flow}: not rewound, because {}", skipped.as_deref().unwrap_or_default()),
+        })?;
+    }
     let Some(flows) = &view.diff else {
         return view.changes.iter().try_for_each(|change| show::line(format!("  {}", diff::field_line(change))));
     };

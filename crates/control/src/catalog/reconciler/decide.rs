@@ -41,6 +41,9 @@ impl Reader {
             let adopt = case.catalog.value.document.adopt;
             self.survey.narrow_kept_positions(&mut sync, &self.owner, adopt, state);
         }
+        if let Some(rollout) = &mut sync.rollout {
+            put.iter().for_each(|document| drop(rollout.rewinds.remove(&document.id)));
+        }
         let mut remove = Vec::new();
         if put.is_empty() && !are_claims_unknown(case) {
             self.shift_hours(case, &mut sync);

@@ -140,7 +140,7 @@ impl CatalogBackend for ServerBackend {
         &self,
         name: CatalogName,
         to: Option<u64>,
-        keep: bool,
+        options: CatalogOptions,
         caller: Caller,
     ) -> BoxFuture<'_, Result<Rollback, BackendError>> {
         let stamp = self.stamp(caller);
@@ -153,17 +153,12 @@ impl CatalogBackend for ServerBackend {
                 let (document, restores) = (&target.document, Some(target.version.number));
                 let (_, txn) = catalogs::applied(
                     state,
-                    CatalogUpdate {
-                        document,
-                        options: &CatalogOptions::keeping(keep),
-                        restores: Some(target),
-                        stamp: &stamp,
-                    },
+                    CatalogUpdate { document, options: &options, restores: Some(target), stamp: &stamp },
                 )?;
                 Ok(((restores, FieldChange::between(&state.catalogs[&name].value.document, document)), txn))
             };
             let ((restores, changes), revision) = self.write(plan).await?;
-            if keep {
+            if options.keep_positions {
                 self.carry_positions(&name).await?;
             }
             Ok(Rollback { restores, changes, revision })
