@@ -163,7 +163,7 @@ enum Command {
     /// Check whether Tenure can be the data plane for the assets of a dataspace connector.
     #[command(subcommand, after_help = dps::EXAMPLES)]
     Dps(dps::Dps),
-    /// Print the schema of flow documents, catalogs, the HTTP API or the store's table.
+    /// Print the schema of flow documents, catalogs, the HTTP API or Tenure's own tables.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::Schema),
     /// Print a shell completion script.

@@ -17,7 +17,7 @@ use crate::{
 /// Flows whose tables are to be checked.
 pub(crate) struct TableChecks {
     /// One flow for each table of the original flows.
-    flows: Vec<Spec>,
+    pub(crate) flows: Vec<Spec>,
     /// The name of each table, once.
     pub(crate) tables: Vec<String>,
 }

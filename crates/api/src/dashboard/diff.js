@@ -71,7 +71,8 @@ function positionBoxes(positions) {
 }
 
 function tableBox({ table, is_absent: isAbsent, missing_columns: missing, is_fixed_by_flows: isFixed, cause, flows, count: all }) {
-  const title = `The table ${table} ${isAbsent ? "does not exist" : `lacks the ${missing.length === 1 ? "column" : "columns"} ${missing.join(", ")}`}`;
+  const defect = missing.length ? `lacks the ${missing.length === 1 ? "column" : "columns"} ${missing.join(", ")}` : "cannot be written";
+  const title = `The table ${table} ${isAbsent ? "does not exist" : defect}`;
   if (isFixed) return box("notable", title, isAbsent ? "The flows would create the table." : "The flows would add the missing columns.");
   const general = isAbsent ? "Create the table, because the sink's role cannot create it." : "Alter the table first.";
   const remedy = cause ? capitalised(cause) : general;

@@ -62,7 +62,8 @@ pub struct TableDiffView {
     pub missing_columns: Vec<String>,
     /// Whether the flows would create the table or add the columns. Otherwise they would store nothing.
     pub is_fixed_by_flows: bool,
-    /// Why the columns cannot be added although the flows have `add_columns`, and the fix. Omitted otherwise.
+    /// Why the columns cannot be added although the flows have `add_columns`, or which privilege the sink's role lacks, and
+    /// the fix. Omitted otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The flows.

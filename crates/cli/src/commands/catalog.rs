@@ -58,7 +58,8 @@ pub(super) enum Catalog {
     },
     /// Preview a catalog: a server reads its rows and reports what would change, without changing anything.
     ///
-    /// The command fails if the rows cannot be used, if every row is bad, or if a table lacks columns that the flows would not add.
+    /// The command fails if the rows cannot be used, if every row is bad, if a table lacks columns that the flows would not
+    /// add, or if a PostgreSQL role lacks a privilege.
     Check {
         /// Files or directories with catalog documents, or - for standard input.
         #[arg(required = true, value_name = "FILE")]

@@ -96,7 +96,11 @@ fn table_line(
     let fix = cause.as_deref().unwrap_or("alter the table, or set `add_columns: true` in the sink");
     let what = match (is_absent, is_fixed_by_flows) {
         (true, true) => "does not exist, and would be created".to_owned(),
-        (true, false) => format!("does not exist, and the sink's role cannot create it, {stopped}"),
+        (true, false) => {
+            let fix = cause.as_ref().map(|cause| format!("; {cause}")).unwrap_or_default();
+            format!("does not exist, and the sink's role cannot create it, {stopped}{fix}")
+        }
+        (false, false) if missing_columns.is_empty() => format!("cannot be written, {stopped}; {fix}"),
         (false, true) => format!("{lacks}, which would be added"),
         (false, false) => format!("{lacks}, {stopped}; {fix}"),
     };

@@ -61,7 +61,8 @@ pub trait Archive: Send + Sync {
     }
 
     /// Returns an entry for each table of a flow that is absent or lacks columns, in the order of `flows`. All flows
-    /// must use this database. A sink without a fixed set of columns returns no entry.
+    /// must use this database. A sink without a fixed set of columns returns no entry. PostgreSQL adds an entry for each
+    /// table on which the role lacks a privilege, including Tenure's own.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
@@ -84,7 +85,7 @@ pub struct TableCheck {
     /// Whether the flow itself would create the table or add the columns. The database may still refuse the statement,
     /// for example because of an unknown type in a new table or, in MySQL, a missing privilege.
     pub is_fixed_by_flow: bool,
-    /// Why the columns cannot be added although the flow has `add_columns`, and the fix.
+    /// Why the columns cannot be added although the flow has `add_columns`, or which privilege is missing, and the fix.
     pub cause: Option<String>,
 }
 

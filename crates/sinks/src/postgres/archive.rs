@@ -25,7 +25,7 @@ use super::{
     PostgresHub,
     alter::{find_tables, type_refusal},
     definition::DIALECT,
-    gaps,
+    gaps, privileges,
     rejected::FIND_DETAILS,
     session::{Session, Values, unreachable},
     shared::Shared,
@@ -136,7 +136,13 @@ impl Archive for PostgresArchive {
                     .read(move |session| Box::pin(async move { type_refusal(&shared, session, &name).await }));
                 refusals.extend(read.await??.map(|why| (sql_type, why)));
             }
-            Ok(checks.compare_with_types(&DIALECT, &found, |_, sql_type| refusals.get(sql_type).cloned()))
+            let mut all = checks.compare_with_types(&DIALECT, &found, |_, sql_type| refusals.get(sql_type).cloned());
+            let shared = Arc::clone(&hub.shared);
+            let read = hub
+                .reader
+                .read(move |session| Box::pin(async move { privileges::check(&shared, session, &checks.flows).await }));
+            all.extend(read.await??);
+            Ok(all)
         })
     }
 }

@@ -27,7 +27,7 @@ const SCHEMA_EXISTS: &str =
 ///
 /// Flow IDs always use the "C" collation (byte order), so that every statement locks rows in the same order. The fence
 /// table has a fill factor of 50, which leaves room to update its frequently changed rows within the same page.
-const TABLES: &str = r#"
+pub(super) const TABLES: &str = r#"
 CREATE TABLE IF NOT EXISTS tenure_flow_fence (
     flow text COLLATE "C" PRIMARY KEY,
     lineage bigint NOT NULL, epoch bigint NOT NULL, attempt bigint NOT NULL,

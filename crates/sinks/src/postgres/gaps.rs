@@ -35,7 +35,7 @@ const MANUAL: &str = "see \"Gap ledger\" in docs/sinks/postgres.md";
 /// that the ledger and the claims never wait for each other.
 const CREATION_LOCK: i64 = 0x7465_6e75_7265_0067;
 
-const TABLE: &str = r#"
+pub(super) const TABLE: &str = r#"
 CREATE TABLE IF NOT EXISTS tenure_gaps (
     flow text COLLATE "C" NOT NULL,
     lineage bigint NOT NULL, epoch bigint NOT NULL, attempt bigint NOT NULL,
@@ -47,7 +47,7 @@ CREATE TABLE IF NOT EXISTS tenure_gaps (
     PRIMARY KEY (flow, lineage, epoch, attempt, seq, part)
 );
 "#;
-const COMMENT: &str = "COMMENT ON TABLE tenure_gaps IS \
+pub(super) const COMMENT: &str = "COMMENT ON TABLE tenure_gaps IS \
     'Interruptions of Tenure flows: the newest 1,000 per flow. Safe to read and to empty.';";
 
 /// Settings for the statements that run on the connection for claims.

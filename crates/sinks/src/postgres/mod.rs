@@ -36,6 +36,7 @@ mod latest;
 mod locked;
 mod number;
 mod packed;
+mod privileges;
 mod reader;
 mod row_time;
 mod rows;
@@ -84,7 +85,7 @@ use self::{
     shared::Shared,
     writer::Writer,
 };
-pub use self::{inspect::Inspection, packed::PROGRESS_VIEW};
+pub use self::{inspect::Inspection, packed::PROGRESS_VIEW, privileges::schema};
 use crate::{
     check_login::CheckLogin,
     column_adder::ColumnAdder,

@@ -58,6 +58,11 @@ const RETIRE_ALL: &str = "DO $tenure$ BEGIN
     RAISE EXCEPTION 'tenure: enable the triggers of tenure_flow_fence' USING ERRCODE = 'lock_not_available';
 END $tenure$";
 
+/// Returns the statements that install packed commits. They must run in one transaction.
+pub(in crate::postgres) fn script() -> String {
+    format!("{SET_SEARCH_PATH}\n{SCHEMA}")
+}
+
 /// The result of the latest check.
 #[derive(Default)]
 pub(super) struct Status {

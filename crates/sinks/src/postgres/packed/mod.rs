@@ -11,8 +11,11 @@ use parking_lot::Mutex;
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_sink_rules::packing::Packer;
 
-pub(super) use self::commit::{STATEMENTS, Turn, is_abandoned};
 use self::install::Status;
+pub(super) use self::{
+    commit::{STATEMENTS, Turn, is_abandoned},
+    install::script,
+};
 
 /// The view that has the columns of the fence table, and includes the entries that are not folded yet.
 pub const PROGRESS_VIEW: &str = "tenure_flow_progress";

@@ -71,6 +71,7 @@ async fn a_partitioned_table_gets_a_column_unless_the_change_is_unsafe() {
 async fn a_table_that_the_flow_cannot_create_is_reported_while_another_table_is_locked() {
     let (admin, db) = databases();
     admin.sql("CREATE TABLE trades (n bigint); CREATE SCHEMA private; CREATE TABLE private.t (n bigint)");
+    admin.sql("GRANT INSERT ON trades TO PUBLIC");
     let migration = admin.session("psql").await;
     migration.batch_execute("BEGIN; LOCK TABLE trades").await.unwrap();
     let absent = ["Trades", "private.t", "unknown.t"];
