@@ -327,6 +327,12 @@ impl Rows {
         self.cells.truncate(kept * width);
     }
 
+    /// Returns the total length of the values in these rows, as text.
+    pub fn value_bytes(&self, rows: std::ops::Range<usize>) -> u64 {
+        let Rows { cells, width, .. } = self.contents();
+        cells[rows.start * *width as usize..rows.end * *width as usize].iter().map(|cell| u64::from(cell.length)).sum()
+    }
+
     /// Returns the approximate memory usage of the rows and the text of their originals, in bytes.
     #[inline]
     pub fn weight(&self) -> usize {

@@ -60,6 +60,14 @@ pub trait Archive: Send + Sync {
         Box::pin(ready(Err(Reason::new(Code::SinkRefuses, "this sink cannot search its rows"))))
     }
 
+    /// Reads how much all flows have stored on the days from `from` to `to`, which are dates such as `2027-01-31`.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be read, or does not count the flows' records.
+    fn usage(&self, _from: String, _to: String) -> BoxFuture<'static, Result<DailyUsage, Reason>> {
+        Box::pin(ready(Err(Reason::new(Code::SinkRefuses, USAGE_UNSUPPORTED))))
+    }
+
     /// Returns an entry for each table of a flow that is absent or lacks columns, in the order of `flows`. All flows
     /// must use this database. A sink without a fixed set of columns returns no entry. PostgreSQL adds an entry for each
     /// table on which the role lacks a privilege, including Tenure's own.
@@ -68,6 +76,22 @@ pub trait Archive: Send + Sync {
     /// Fails if the database cannot be read.
     fn missing_columns(&self, _flows: Vec<Arc<Spec>>) -> BoxFuture<'static, Result<Vec<TableCheck>, Reason>> {
         Box::pin(ready(Ok(Vec::new())))
+    }
+}
+
+/// The reason why most sinks have no usage.
+pub const USAGE_UNSUPPORTED: &str = "usage is counted only in PostgreSQL, MySQL and SQLite";
+
+/// The usage by UTC date, and then by flow ID.
+pub type DailyUsage = BTreeMap<String, BTreeMap<String, StoredAmount>>;
+
+/// A number of stored records, and the total length of their values.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct StoredAmount(pub u64, pub u64);
+
+impl std::ops::AddAssign for StoredAmount {
+    fn add_assign(&mut self, more: StoredAmount) {
+        *self = StoredAmount(self.0.saturating_add(more.0), self.1.saturating_add(more.1));
     }
 }
 

@@ -9,7 +9,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_pipeline::sink::{
-    archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck},
+    archive::{Archive, DailyUsage, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck},
     ledger::LedgerError,
 };
 
@@ -21,6 +21,7 @@ use super::{
     rejected::has_details,
     sql::{self, literal, to_millis},
     table::DIALECT,
+    usage,
 };
 use crate::{
     flow_rows::exists_query,
@@ -70,6 +71,11 @@ impl Archive for MySqlArchive {
         Box::pin(async move {
             or_empty(pool.in_background(count_waiting(&pool, &flows)).await).map_err(|error| pool.reason(&error))
         })
+    }
+
+    fn usage(&self, from: String, to: String) -> BoxFuture<'static, Result<DailyUsage, Reason>> {
+        let pool = Arc::clone(&self.0);
+        Box::pin(async move { pool.in_background(usage::read(&pool, &from, &to)).await.map_err(|it| pool.reason(&it)) })
     }
 
     fn has_rows(&self, flow: Arc<Spec>) -> BoxFuture<'static, Result<bool, Reason>> {

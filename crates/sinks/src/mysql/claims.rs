@@ -183,6 +183,10 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
     ensure(pool, fence::TABLE, fence::COLUMNS).await?;
     ensure(pool, rejected::TABLE, rejected::COLUMNS).await?;
     rejected::add_details(pool).await;
+    if !pool.usage.is_available() {
+        // Flows also run if the user may not have this table.
+        super::usage::check(pool).await.or_else(|error| if error.is_transient() { Err(error) } else { Ok(()) })?;
+    }
     refuse_missing_tables(pool, claims).await?;
     let shapes = distinct(claims.iter().filter(|claim| claim.progress.before.is_none()).flat_map(|it| &it.tables));
     // Checking a locked table takes a second, which delays every claim, so do that only once.

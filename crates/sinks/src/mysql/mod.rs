@@ -23,6 +23,7 @@ mod sql;
 mod table;
 mod transaction;
 mod upsert;
+mod usage;
 mod value;
 mod writer;
 

@@ -49,6 +49,7 @@ pub(super) struct Pool {
     pub(super) address: Address,
     pub(super) world: Arc<dyn World>,
     pub(super) rejected: RejectedHistory,
+    pub(super) usage: crate::own_tables::usage::UsageLog,
     /// Whether it was logged that `tenure_rejected` has no column for originals.
     pub(super) warned_about_originals: AtomicBool,
     account: Account,
@@ -71,6 +72,7 @@ impl Pool {
             address,
             world,
             rejected: RejectedHistory::default(),
+            usage: Default::default(),
             warned_about_originals: AtomicBool::new(false),
             account,
             host: AtomicUsize::new(0),

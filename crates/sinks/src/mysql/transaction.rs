@@ -19,7 +19,9 @@ use super::{
     session::{MAX_REQUEST_BYTES, Session},
     sql::Inserts,
     table::{Layout, Shape},
+    usage,
 };
+use crate::own_tables::usage::{Counts, today};
 
 /// The room that a request needs besides one row and the names of its columns.
 const REQUEST_OVERHEAD_BYTES: usize = 64;
@@ -103,7 +105,28 @@ impl Transaction<'_> {
             let why = "the node could not renew its session in time, so the transaction was not committed";
             return Err(Abort::Statement(None, SqlError::unavailable(why)));
         }
-        self.session.run(&["COMMIT".to_owned()]).await.map(drop).map_err(Abort::Unknown)
+        self.commit(&invalid, nonce).await
+    }
+
+    /// Adds the flows' usage, and commits.
+    async fn commit(self, invalid: &[Vec<RejectedRow>], nonce: Nonce) -> Result<(), Abort> {
+        let (pool, mut counts) = (self.pool, Counts::default());
+        if pool.usage.is_available() {
+            self.members.iter().zip(invalid).for_each(|(member, invalid)| counts.add(member, invalid, nonce));
+        }
+        let append = counts.finish().map(|counts| usage::insert(&today(&*pool.world), &counts));
+        let statements = Vec::from_iter(append.into_iter().chain(["COMMIT".to_owned()]));
+        match self.session.run_indexed(&statements).await {
+            Ok(_) => Ok(()),
+            Err((0, error)) if statements.len() > 1 && error.code != 0 && error.class != ErrorClass::Unavailable => {
+                pool.usage.set_available(error.is_transient());
+                Err(Abort::Statement(
+                    None,
+                    SqlError::unavailable(format!("cannot write to tenure_usage: {}", error.message)),
+                ))
+            }
+            Err((_, error)) => Err(Abort::Unknown(error)),
+        }
     }
 
     /// Locks the definitions of the tables, advances the fences, and returns the layout of each table. The tables come

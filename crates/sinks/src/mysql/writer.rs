@@ -43,7 +43,11 @@ pub(super) async fn run(
                 "the write was cancelled because the node could not renew its session in time",
             ))),
         };
+        let is_committed = matches!(result, WorkResult::Done { .. });
         drop(results.send((batch, result)));
+        if is_committed {
+            super::usage::after_commit(&pool).await;
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod gaps;
 pub(crate) mod rejected;
+pub(crate) mod usage;
 
 use tenure_document::{id::FlowId, token::Token};
 use tenure_flow_rules::gap::SinkTime;

@@ -11,7 +11,9 @@ use tenure_document::{
 use tenure_pipeline::{
     committer::MAX_TABLES,
     sink::{
-        archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck},
+        archive::{
+            Archive, DailyUsage, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck,
+        },
         ledger::LedgerError,
     },
 };
@@ -30,6 +32,7 @@ use super::{
     session::{Session, Values, unreachable},
     shared::Shared,
     sql::{literal, quoted, sink_time},
+    usage,
 };
 use crate::{
     flow_rows::exists_query,
@@ -105,6 +108,16 @@ impl Archive for PostgresArchive {
             let read =
                 hub.reader.read(move |session| Box::pin(async move { count_waiting(&shared, session, &flows).await }));
             read.await?
+        })
+    }
+
+    fn usage(&self, from: String, to: String) -> BoxFuture<'static, Result<DailyUsage, Reason>> {
+        let hub = Arc::clone(&self.0);
+        Box::pin(async move {
+            let shared = Arc::clone(&hub.shared);
+            hub.reader
+                .read(move |session| Box::pin(async move { usage::read(&shared, session, &from, &to).await }))
+                .await?
         })
     }
 

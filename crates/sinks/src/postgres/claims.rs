@@ -446,6 +446,9 @@ async fn check_tables(shared: &Shared, session: &Session) -> Result<(), Reason> 
             shared.sink_error(&format!("{what} ({}); {remedy}", error_message(&error)))
         }
     })?;
+    if let Some(error) = super::usage::check(shared, session).await.err().filter(super::usage::is_transient) {
+        return Err(unreachable(&shared.address, &error));
+    }
     match shared.packing.recover(session, shared.world.now()).await {
         Ok(true) => Ok(()),
         Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {

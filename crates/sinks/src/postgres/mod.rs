@@ -48,6 +48,7 @@ mod sql;
 mod table;
 mod text;
 mod inspect;
+mod usage;
 mod writer;
 
 use std::{

@@ -10,6 +10,7 @@ use super::{
     session::{Session, unreachable},
     shared::Shared,
     sql::quoted,
+    usage,
 };
 
 /// Query that takes tables and a privilege for each. It returns whether each table is absent, the missing privilege, and
@@ -64,12 +65,11 @@ pub(super) async fn check(shared: &Shared, session: &Session, flows: &[Spec]) ->
 /// Returns a script that creates or updates Tenure's own tables, and lets `role` use them.
 pub fn schema(role: &str) -> String {
     let (role, packed) = (quoted(role), packed::script());
-    let tables = "tenure_flow_fence, tenure_rejected, tenure_gaps,\n    \
+    let tables = "tenure_flow_fence, tenure_rejected, tenure_gaps, tenure_usage,\n    \
         tenure_packed_writers, tenure_packed_slots, tenure_packed_entries";
     format!(
         "-- Tenure's own tables. Run this in the first schema of the sink's search path. It can be run again.
-BEGIN;{}{}{}{}
-
+BEGIN;{}{}{}{}{}
 {packed}
 GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {role};
 GRANT SELECT ON tenure_flow_progress TO {role};
@@ -79,5 +79,6 @@ COMMIT;
         ADVANCE_FUNCTION,
         gaps::TABLE,
         gaps::COMMENT,
+        usage::TABLE,
     )
 }

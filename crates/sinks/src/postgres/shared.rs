@@ -31,6 +31,7 @@ use super::{
 };
 use crate::{
     budget::{Account, Budgets, Lease, NO_SLOT, Usage},
+    own_tables::usage::UsageLog,
     retention::RejectedHistory,
 };
 
@@ -106,6 +107,7 @@ pub(super) struct Shared {
     /// each writer, and one for the task that claims fences.
     slow_reasons: Mutex<[Option<Reason>; WRITERS + 1]>,
     pub(super) rejected: RejectedHistory,
+    pub(super) usage: UsageLog,
 }
 
 impl Shared {
@@ -132,6 +134,7 @@ impl Shared {
             warned_about_originals: AtomicBool::new(false),
             slow_reasons: Mutex::default(),
             rejected: RejectedHistory::default(),
+            usage: UsageLog::default(),
         })
     }
 

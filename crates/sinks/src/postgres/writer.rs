@@ -44,7 +44,9 @@ use super::{
     shape,
     shared::{Shared, for_writer},
     table::{Layout, LoadMethod},
+    usage,
 };
+use crate::own_tables::usage::Counts;
 
 /// Lock timeout for a transaction with several tables. It is short, so that a locked table does not delay the others.
 /// The rows for the locked table are then retried separately.
@@ -108,6 +110,8 @@ enum Outcome {
     Expired,
     /// The transaction has packed batches, and the other connection's commit did not finish in time.
     Queued,
+    /// The transaction was rolled back, because `tenure_usage` can no longer be used.
+    Uncounted,
 }
 
 impl Writer {
@@ -124,6 +128,7 @@ impl Writer {
                     }
                     if is_committed {
                         self.shared.review_fence_load(self.number).await;
+                        usage::after_commit(&self.shared, self.number).await;
                     }
                 }
                 // The batch completed before its cancellation arrived.
@@ -254,12 +259,32 @@ async fn commit(
     let timeout_ms = until.map(|until| until.since(now).as_millis() as u64);
     let unchanged = shape::unchanged(tables.iter().map(|(layout, _)| (&*layout.quoted, &*layout.shape)));
     let start = |timeout_ms| [FENCE_LOCK_TIMEOUT_SQL, &unchanged, &advance::settings(timeout_ms)].concat();
-    let response = match turn {
-        Some(turn) => turn.commit(session, start(timeout_ms.map(|ms| ms / packed::STATEMENTS)), members, nonce).await,
-        None => {
-            let fences = advance::statements(members.iter().map(|member| &*member.submission), nonce);
-            session.client.simple_query(&(start(timeout_ms) + &fences + "COMMIT")).await
+    let last_message = async {
+        match turn {
+            Some(turn) => {
+                turn.commit(session, start(timeout_ms.map(|ms| ms / packed::STATEMENTS)), members, nonce).await
+            }
+            None => {
+                let fences = advance::statements(members.iter().map(|member| &*member.submission), nonce);
+                session.client.simple_query(&(start(timeout_ms) + &fences + "COMMIT")).await
+            }
         }
+    };
+    let mut counts = Counts::default();
+    if shared.usage.is_available() {
+        members.iter().for_each(|member| counts.add(member, &[], nonce));
+    }
+    // The server runs the two requests in this order. If the first one fails, it runs nothing of the second.
+    let response = match join(usage::append(shared, session, counts.finish()), last_message).await {
+        (Err(error), _) if error.as_db_error().is_some() && error_class(&error) != ErrorClass::Lost => {
+            if usage::is_transient(&error) {
+                return Err(StepError::before(error));
+            }
+            session.roll_back().await;
+            usage::give_up(shared, session, &error).await;
+            return Ok(Outcome::Uncounted);
+        }
+        (_, response) => response,
     };
     let response = response.map_err(|error| StepError { committing: true, ..StepError::before(error) })?;
     session.backend.clear();
@@ -404,6 +429,9 @@ async fn finish(
                 reason: shared
                     .reason("the node could not renew its session in time, so the transaction was not committed"),
             };
+        }
+        Ok(Outcome::Uncounted) => {
+            return WorkResult::Retry { target: None, reason: shared.reason("cannot write to tenure_usage") };
         }
         Ok(Outcome::Queued) => {
             session.roll_back().await;

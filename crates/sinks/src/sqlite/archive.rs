@@ -17,7 +17,9 @@ use tenure_document::{
 };
 use tenure_pipeline::{
     sink::{
-        archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck},
+        archive::{
+            Archive, DailyUsage, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck,
+        },
         ledger::LedgerError,
     },
     world::World,
@@ -29,7 +31,7 @@ use super::{
     gaps,
     rejected::has_details,
     table::{DIALECT, quoted},
-    time,
+    time, usage,
 };
 use crate::{
     flow_rows::exists_query,
@@ -105,6 +107,17 @@ impl Archive for SqliteArchive {
         Box::pin(async move {
             reading.await.map_err(LedgerError::Failed)?.map_err(|error| gaps::ledger_error(&path, &error))
         })
+    }
+
+    fn usage(&self, from: String, to: String) -> BoxFuture<'static, Result<DailyUsage, Reason>> {
+        let reading =
+            self.read(
+                move |db| {
+                    if has_table(db, "tenure_usage")? { usage::read(db, &from, &to) } else { Ok(DailyUsage::new()) }
+                },
+            );
+        let path = self.path.clone();
+        Box::pin(async move { reading.await?.map_err(|error| read_error(&path, error)) })
     }
 
     fn rejected(

@@ -26,8 +26,9 @@ use super::{
     rejected,
     routed::{LeftOutOfTables, TableError, insert_all},
     table::{Layout, Table, ensure_own, has_own},
+    usage,
 };
-use crate::retention::RejectedHistory;
+use crate::{own_tables::usage::Counts, retention::RejectedHistory};
 
 /// Cached information about the tables in the database file.
 pub(super) struct Tables {
@@ -135,7 +136,7 @@ impl Tables {
         if !fenced.is_empty() {
             return Ok(WorkResult::Fenced(fenced));
         }
-        let mut rejected_counts = Vec::new();
+        let (mut rejected_counts, mut counts) = (Vec::new(), Counts::default());
         for member in members {
             let LeftOutOfTables { rejected: refused, skipped } = match self.insert(db, member) {
                 Ok(left_out) => left_out,
@@ -147,7 +148,9 @@ impl Tables {
             member.submission.load.parts.iter().zip(skipped).for_each(|(part, rows)| part.skipped.note(nonce, rows));
             rejected::store(db, &self.rejected, member, &refused)?;
             rejected_counts.push((member.submission.ticket, refused.len() as u64));
+            counts.add(member, &refused, nonce);
         }
+        counts.finish().iter().try_for_each(|counts| usage::append(db, counts))?;
         Ok(WorkResult::Done { rejected_rows: rejected_counts })
     }
 

@@ -26,6 +26,7 @@ mod row;
 mod table;
 mod thread;
 mod time;
+mod usage;
 
 use std::{
     collections::BTreeMap,

@@ -108,7 +108,7 @@ pub(crate) async fn a_fence_is_raised_without_the_users_table(database: &dyn Dat
     assert_eq!(sink.fence(&grant("f", 1, 1)).await, higher, "a smaller token");
     assert_eq!(sink.fence(&grant("f", 2, 3)).await, higher, "same token, other holder");
     assert_eq!(token_in(database, &sinks).await, Some(Token::first(1, 2)));
-    assert_eq!(database.tables(), ["tenure_flow_fence", "tenure_rejected"]);
+    assert_only_own_tables(database);
 }
 
 pub(crate) async fn a_fence_keeps_what_the_next_claim_goes_on_from(database: &dyn Database) {
@@ -132,7 +132,7 @@ pub(crate) async fn a_fence_is_raised_anew_where_somebody_removed_the_tables(dat
         assert!(matches!(sink.fence(&stopped).await, Err(ClaimError::Failed(_))), "the missing table is reported once");
     }
     assert_eq!(sink.fence(&stopped).await, Ok(()));
-    assert_eq!(database.tables(), ["tenure_flow_fence", "tenure_rejected"]);
+    assert_only_own_tables(database);
     assert_eq!(token_in(database, &sinks).await, Some(Token::first(1, 2)));
 }
 
@@ -242,4 +242,11 @@ pub(crate) async fn flows_that_return_to_a_dropped_table_all_start_again(databas
             assert_eq!(run(sink, "/n", &grant(flow, epoch, 1), "10").await, "none", "{flow} in epoch {epoch}");
         }
     }
+}
+
+fn assert_only_own_tables(database: &dyn Database) {
+    let mut tables = database.tables();
+    // Some sinks count no usage, or create its table only with the first row.
+    tables.retain(|table| table != "tenure_usage");
+    assert_eq!(tables, ["tenure_flow_fence", "tenure_rejected"]);
 }
