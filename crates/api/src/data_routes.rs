@@ -15,7 +15,7 @@ use crate::{
     compat::WITH_HEADERS_PATH,
     diff::ColumnsQuery,
     gaps::GapQuery,
-    guard,
+    gateway_usage, guard,
     ingest::{Endpoint, receive, receive_forwarded, wrong_method},
     internal_paths,
     internal_paths::{ARCHIVES_PATH, INLETS_PATH, PARCELS_PATH},
@@ -25,7 +25,6 @@ use crate::{
     rewinds::RewindQuery,
     serve, tail,
     uploads::Uploads,
-    usage,
 };
 
 /// Returns the `/data/FLOW` route. It requires the flow's own token or signature, and no API token.
@@ -45,7 +44,7 @@ pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
         )
         .route(&format!("{PARCELS_PATH}{{holder}}"), post(parcels::receive).with_state(settings.parcels.clone()))
         .route(internal_paths::COMMITS_PATH, post(parcels::follow).with_state(settings.parcels.clone()))
-        .route(internal_paths::USAGE_PATH, post(usage::receive).with_state(settings.outlets.clone()))
+        .route(internal_paths::USAGE_PATH, post(gateway_usage::receive).with_state(settings.outlets.clone()))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
     let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
     Router::new()

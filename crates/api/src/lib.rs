@@ -23,6 +23,7 @@ pub mod director;
 pub mod exposition;
 mod flows;
 mod gaps;
+pub mod gateway_usage;
 pub mod guard;
 pub mod health;
 mod holds;
@@ -51,7 +52,6 @@ pub mod serve;
 mod settings;
 mod stream;
 mod tail;
-pub mod usage;
 pub mod views;
 
 use std::{

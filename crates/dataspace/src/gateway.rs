@@ -17,10 +17,10 @@ use axum::{
 };
 use hyper::{Request, body::Incoming};
 use tenure_api::{
+    gateway_usage::UsageSender,
     ingest::{flow_token, wrong_token},
     problem::Problem,
     serve::require_http_1_1,
-    usage::UsageSender,
 };
 use tenure_config::DpsConfig;
 use tenure_control::transfer::gateway::GatewayDenial;

@@ -37,7 +37,7 @@ use axum::{Router, body::Body, http::StatusCode, middleware, response::IntoRespo
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tenure_api::{
-    ApiSettings, data_routes, guard, health, listener::ApiListener, problem::Problem, usage::UsageSender,
+    ApiSettings, data_routes, gateway_usage::UsageSender, guard, health, listener::ApiListener, problem::Problem,
 };
 use tenure_config::DpsConfig;
 use tenure_node::backend::TransferBackend;

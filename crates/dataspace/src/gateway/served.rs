@@ -14,7 +14,7 @@ use axum::http::{
     header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL},
 };
 use parking_lot::{Mutex, RwLock};
-use tenure_api::{ingest::wrong_token, problem::Problem, usage::GatewayUsage};
+use tenure_api::{gateway_usage::GatewayUsage, ingest::wrong_token, problem::Problem};
 use tenure_control::{store_entry::Flow, transfer::gateway::Gateway};
 use tenure_document::{
     flow::{
