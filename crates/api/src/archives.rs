@@ -168,7 +168,7 @@ pub(crate) fn ledger_cause(error: LedgerError) -> String {
 
 /// Returns whether a GET request for `path` reads a database, and may therefore take longer than other reads.
 pub(crate) fn reads_a_database(path: &str) -> bool {
-    matches!(path, "/v1/availability" | "/v1/rejected")
+    matches!(path, "/v1/availability" | "/v1/rejected" | "/v1/usage")
         || matches!(request::flow_action(path), Some("gaps" | "rejected" | "replay"))
 }
 

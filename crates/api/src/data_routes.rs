@@ -25,6 +25,7 @@ use crate::{
     rewinds::RewindQuery,
     serve, tail,
     uploads::Uploads,
+    usage::UsageQuery,
 };
 
 /// Returns the `/data/FLOW` route. It requires the flow's own token or signature, and no API token.
@@ -68,5 +69,6 @@ pub(crate) fn archive_routes(archives: &Archives) -> Router {
         .route(&format!("{ARCHIVES_PATH}{}", RejectedCountQuery::NAME), post(read_forwarded::<RejectedCountQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", ColumnsQuery::NAME), post(read_forwarded::<ColumnsQuery>))
         .route(&format!("{ARCHIVES_PATH}{}", RewindQuery::NAME), post(read_forwarded::<RewindQuery>))
+        .route(&format!("{ARCHIVES_PATH}{}", UsageQuery::NAME), post(read_forwarded::<UsageQuery>))
         .with_state(archives.clone())
 }

@@ -52,6 +52,7 @@ pub mod serve;
 mod settings;
 mod stream;
 mod tail;
+mod usage;
 pub mod views;
 
 use std::{

@@ -113,6 +113,7 @@ pub(crate) fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(tail::tail))
         .routes(routes!(gaps::gaps))
         .routes(routes!(gaps::availability))
+        .routes(routes!(crate::usage::usage))
         .routes(routes!(crate::acknowledge::acknowledge))
         .routes(routes!(rejected::list))
         .routes(routes!(rejected_flows::list))

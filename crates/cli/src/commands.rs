@@ -39,6 +39,7 @@ mod token;
 mod top;
 mod trial;
 mod up;
+mod usage;
 mod verify;
 mod wait;
 mod wording;
@@ -140,6 +141,9 @@ enum Command {
     /// Print cluster events as they happen, or recent events.
     #[command(after_help = events::EXAMPLES)]
     Events(events::Events),
+    /// Show the records and bytes that flows have stored, by day, flow or label.
+    #[command(after_help = usage::EXAMPLES)]
+    Usage(usage::Usage),
     /// Check whether the node on this machine is alive or ready (for container health checks).
     Health(health::Health),
     /// Check the data in the sinks for gaps, duplicates and fencing violations.
@@ -223,6 +227,7 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Plan(compare) if compare.is_requested() => done(compare.run(&options)),
         Command::Plan(_) => done(with_client(&options, async |client| plan::run(client).await)),
         Command::Verify(verify) => done(with_client(&options, async |client| verify.run(client).await)),
+        Command::Usage(usage) => done(with_client(&options, async |client| usage.run(client).await)),
         Command::Top(top) => done(with_client(&options, async |client| top.run(client).await)),
         Command::Events(events) => done(with_client(&options, async |client| events.run(client).await)),
     }

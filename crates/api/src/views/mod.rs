@@ -22,6 +22,7 @@ mod rollout;
 mod schema;
 mod seek;
 mod tail;
+mod usage;
 
 pub use backlog::*;
 pub use backup::*;
@@ -43,3 +44,4 @@ pub use removal::*;
 pub use rollout::*;
 pub use seek::*;
 pub use tail::*;
+pub use usage::*;

@@ -56,7 +56,7 @@ mod tests {
                 "Run Tenure: up demo director",
                 "Write flows, without a cluster: init try check explain",
                 "Manage flows: apply flow catalog",
-                "Monitor and verify: top events health verify",
+                "Monitor and verify: top events usage health verify",
                 "Manage the cluster: node cluster plan token proxy",
                 "Join a dataspace: dps",
                 "Print references: schema completions man help",
