@@ -9,7 +9,7 @@ use axum::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_identity::{
     Identity,
-    access::{Access, AccessRole, InvalidToken, day},
+    access::{Access, AccessRole, InvalidToken, day, has_labels},
 };
 use tracing::{info, warn};
 
@@ -18,6 +18,7 @@ use crate::{
     director::{ADS_PATH, SYNC_PATH},
     guard::is_mutating,
     internal_paths::{ARCHIVES_PATH, COMMITS_PATH, INLETS_PATH, PARCELS_PATH, TAILS_PATH},
+    labelled_tokens,
     listener::ConnectionInfo,
     problem::Problem,
     request::{flow_action, is_tail},
@@ -30,17 +31,17 @@ const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"tenure: a
 
 /// Middleware that rejects requests which the caller is not permitted to make. No API token is needed if the API
 /// listens only on loopback. Plain HTTP requests also need none if the node is configured to accept unprotected
-/// connections.
+/// connections. A token with labels is always checked, because a proxy may pass it on to such an API.
 pub async fn require_token(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
-    let Some(identity) = settings.identity.as_deref().filter(|_| !settings.loopback_only) else {
-        return next.run(request).await;
-    };
     let protected =
         request.extensions().get::<ConnectInfo<ConnectionInfo>>().is_some_and(|ConnectInfo(way)| way.protected);
-    if PUBLIC_PATHS.contains(&request.uri().path()) || identity.is_open() && !protected {
+    let identity = settings.identity.as_deref();
+    let is_open = settings.loopback_only || identity.is_none_or(|identity| identity.is_open() && !protected);
+    let is_labelled = token(request.headers()).is_some_and(|token| has_labels(&token));
+    if PUBLIC_PATHS.contains(&request.uri().path()) || is_open && !is_labelled {
         return next.run(request).await;
     }
-    match authorize(identity, protected, &request) {
+    match authorize(identity, protected || is_open, &request) {
         Ok(access) => {
             // Log requests that make changes, except for advertisements, director syncs and ingested records. Those
             // arrive constantly and change no setting.
@@ -68,7 +69,7 @@ pub async fn require_token(State(settings): State<ApiSettings>, mut request: Req
     }
 }
 
-fn authorize(identity: &Identity, protected: bool, request: &Request) -> Result<Access, Problem> {
+fn authorize(identity: Option<&Identity>, protected: bool, request: &Request) -> Result<Access, Problem> {
     if !protected {
         let detail = "this API requires HTTPS when it listens beyond loopback, except for /healthz and /readyz";
         return Err(Problem::new(StatusCode::BAD_REQUEST, "https_required", detail).hint("use an https:// URL"));
@@ -80,12 +81,17 @@ fn authorize(identity: &Identity, protected: bool, request: &Request) -> Result<
         )
     };
     let token = token(request.headers()).ok_or_else(|| unauthorized("the request has no API token"))?;
+    let identity =
+        identity.ok_or_else(|| unauthorized("this node has no cluster secret with which to check the token"))?;
     let access = Access::check(&token, &identity.now().secrets, &day(0)).map_err(|invalid| match invalid {
         InvalidToken::Malformed => unauthorized("the API token is malformed"),
         InvalidToken::Foreign => unauthorized("the API token was not signed with this cluster's secret"),
         InvalidToken::Expired(day) => unauthorized(&format!("the API token has expired; it was valid until {day}")),
     })?;
     let path = request.uri().path();
+    if !access.labels.is_empty() {
+        labelled_tokens::admit(&access, request)?;
+    }
     if access.role == AccessRole::Read && (is_mutating(request.method()) || shows_records(path)) {
         let action = if shows_records(path) { "see a flow's records" } else { "make changes" };
         let detail = format!("the API token {} is read-only and cannot {action}", access.name);

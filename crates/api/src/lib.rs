@@ -32,6 +32,7 @@ pub mod ingest;
 mod internal_paths;
 mod uploads;
 mod labelled_flows;
+mod labelled_tokens;
 mod lifecycle;
 pub mod listener;
 mod locate;
@@ -146,6 +147,7 @@ pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
         .fallback(unknown_path)
         .method_not_allowed_fallback(unknown_method)
         .layer(middleware::from_fn_with_state(ResponseCache::default(), idempotency::remember))
+        .layer(middleware::from_fn_with_state(app.clone(), labelled_tokens::restrict))
         .layer(middleware::from_fn_with_state(app.clone(), health::count))
         .layer(middleware::from_fn(guard::body_length))
         .layer(middleware::from_fn_with_state(access_settings, access::require_token))

@@ -60,7 +60,7 @@ impl DirectorClient {
     ) -> Result<DirectorClient, StartError> {
         let clients =
             NeighbourClients::new(config.name.as_str(), identity).map_err(|error| StartError(error.to_string()))?;
-        let access = Access { role, name: config.name.as_str().replace('.', "-"), until: String::new() };
+        let access = Access::new(role, config.name.as_str().replace('.', "-"), String::new());
         Ok(DirectorClient::Member { clients, access, needs_tls: role == AccessRole::Director && config.is_protected() })
     }
 

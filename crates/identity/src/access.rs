@@ -1,7 +1,7 @@
 //! API tokens. They are signed rather than stored, so every node can verify them, even without a quorum.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -19,6 +19,8 @@ use crate::{
 
 /// The prefix of every API token.
 const TOKEN_PREFIX: &str = "tenure1";
+/// The role in a read-only token with labels. A node of release 0.4.0 rejects it instead of ignoring the labels.
+const LABELLED_ROLE: &str = "labelled";
 const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The permissions that an API token grants.
@@ -43,6 +45,8 @@ pub struct Access {
     pub name: String,
     /// The last day on which the token is valid, as `YYYYMMDD`.
     pub until: String,
+    /// If not empty, the caller may only read, and sees only the flows that have all of these labels.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// Limits warnings about expiring API tokens to one per token name and day.
@@ -101,11 +105,16 @@ impl AccessRole {
 }
 
 impl Access {
+    /// Returns the permissions of a role, for all flows.
+    pub fn new(role: AccessRole, name: String, until: String) -> Access {
+        Access { role, name, until, labels: BTreeMap::new() }
+    }
+
     /// Returns the permission to advertise `service` for `paths` and all paths below them. The service and the paths
     /// are encoded in the API token's name, for example `files:/a:/b`. Each dot is replaced by `+`.
     pub fn to_advertise(service: &ServiceName, paths: &[Prefix], until: String) -> Access {
         let name = paths.iter().fold(service.to_string(), |name, path| format!("{name}:{path}"));
-        Access { role: AccessRole::Advertise, name: name.replace('.', "+"), until }
+        Access::new(AccessRole::Advertise, name.replace('.', "+"), until)
     }
 
     /// Returns the service and paths that this token may advertise, or `None` if it has another role.
@@ -116,7 +125,10 @@ impl Access {
     }
 
     fn payload(&self) -> String {
-        format!("{TOKEN_PREFIX}.{}.{}.{}", self.role.as_str(), self.name, self.until)
+        let role = if self.labels.is_empty() { self.role.as_str() } else { LABELLED_ROLE };
+        let texts = self.labels.iter().flat_map(|(key, value)| [key, value]);
+        let name = texts.fold(self.name.clone(), |name, text| format!("{name}~{}", hex::encode(text)));
+        format!("{TOKEN_PREFIX}.{role}.{name}.{}", self.until)
     }
 
     /// Creates an API token that grants these permissions. It is signed with the first of `secrets`.
@@ -151,16 +163,27 @@ impl Access {
         first.or_else(|why| checked.find_map(Result::ok).ok_or(why))
     }
 
+    fn parse(role: &str, name: &str, until: &str) -> Option<Access> {
+        if role != LABELLED_ROLE {
+            let mut roles =
+                [AccessRole::Read, AccessRole::Admin, AccessRole::Advertise, AccessRole::Director].into_iter();
+            return Some(Access::new(roles.find(|known| known.as_str() == role)?, name.to_owned(), until.to_owned()));
+        }
+        let (name, labels) = name.split_once('~')?;
+        let mut texts = labels.split('~').map(|text| String::from_utf8(hex::decode(text).ok()?).ok());
+        let mut access = Access::new(AccessRole::Read, name.to_owned(), until.to_owned());
+        while let Some(key) = texts.next() {
+            access.labels.insert(key?, texts.next()??);
+        }
+        Some(access)
+    }
+
     fn check_one(token: &str, secrets: &Secrets, today: &str) -> Result<Access, InvalidToken> {
         let parts: Vec<&str> = token.trim().split('.').collect();
         let [TOKEN_PREFIX, role, name, until, signature, _] = parts[..] else { return Err(InvalidToken::Malformed) };
-        let role = [AccessRole::Read, AccessRole::Admin, AccessRole::Advertise, AccessRole::Director]
-            .into_iter()
-            .find(|known| known.as_str() == role);
-        let (Some(role), Some(signature)) = (role, hex::decode(signature).ok()) else {
+        let (Some(access), Some(signature)) = (Access::parse(role, name, until), hex::decode(signature).ok()) else {
             return Err(InvalidToken::Malformed);
         };
-        let access = Access { role, name: name.to_owned(), until: until.to_owned() };
         let payload = access.payload();
         let ours = |secret| key(secret).is_ok_and(|key| hmac::verify(&key, payload.as_bytes(), &signature).is_ok());
         if !secrets.iter().any(ours) {
@@ -168,6 +191,11 @@ impl Access {
         }
         if until < today { Err(InvalidToken::Expired(until.to_owned())) } else { Ok(access) }
     }
+}
+
+/// True if any of these comma-separated tokens claims to have labels. The tokens are not verified.
+pub fn has_labels(tokens: &str) -> bool {
+    tokens.split(',').any(|token| token.trim().split('.').take(2).eq([TOKEN_PREFIX, LABELLED_ROLE]))
 }
 
 /// Extracts the public key of the cluster's certificate authority from an API token. Clients use the key to verify the
@@ -193,7 +221,7 @@ mod tests {
     }
 
     fn access() -> Access {
-        Access { role: AccessRole::Read, name: "ci".to_owned(), until: "20270131".to_owned() }
+        Access::new(AccessRole::Read, "ci".to_owned(), "20270131".to_owned())
     }
 
     #[test]
@@ -223,6 +251,19 @@ mod tests {
         }
         for text in ["", "tenure1", "tenure1.read.ci.20270131.x.y", &token[1..]] {
             assert_eq!(Access::check(text, &secrets(OLD), "20270101"), Err(InvalidToken::Malformed), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_labels_of_a_token_can_be_neither_changed_nor_removed() {
+        let labels = [("customer", "a.b~c,ü"), ("zone", "")].map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let labelled = Access { labels: labels.into(), ..access() };
+        let token = labelled.token(&secrets(OLD)).unwrap();
+        let check = |token: &str| Access::check(token, &secrets(OLD), "20270101");
+        assert_eq!((check(&token), has_labels(&token)), (Ok(labelled), true));
+        let zone = format!("~{}~", hex::encode("zone"));
+        for (part, other) in [(".labelled.", ".read."), (&zone, ""), ("~61", "~62")] {
+            assert_eq!(check(&token.replace(part, other)), Err(InvalidToken::Foreign), "{part}");
         }
     }
 

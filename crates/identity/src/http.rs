@@ -110,13 +110,15 @@ impl NeighbourClients {
         caller: Option<&Access>,
     ) -> Result<RequestBuilder, IdentityError> {
         let url = format!("{server}{path}");
-        let Some(identity) = self.identity.as_ref().filter(|_| server.starts_with("https:")) else {
+        // A server that needs no token must still learn that the caller may see only some flows.
+        let needs_token = server.starts_with("https:") || caller.is_some_and(|caller| !caller.labels.is_empty());
+        let Some(identity) = self.identity.as_ref().filter(|_| needs_token) else {
             return Ok(self.plain.request(method, url));
         };
         let known = identity.now();
         // This node signs the API token itself. The token stays valid until tomorrow, in case the receiving node's
         // clock shows a later date.
-        let own = || Access { role: AccessRole::Admin, name: self.node.replace('.', "-"), until: String::new() };
+        let own = || Access::new(AccessRole::Admin, self.node.replace('.', "-"), String::new());
         let access = Access { until: access::day(1), ..caller.cloned().unwrap_or_else(own) };
         let tokens = access.tokens(&known.secrets)?;
         Ok(self.client(known)?.request(method, url).bearer_auth(tokens))

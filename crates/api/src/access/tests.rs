@@ -43,7 +43,7 @@ fn client() -> Client {
 }
 
 fn token(secret: &str, role: AccessRole, until: &str) -> String {
-    Access { role, name: "ci".to_owned(), until: until.to_owned() }.token(&secrets(secret)).unwrap()
+    Access::new(role, "ci".to_owned(), until.to_owned()).token(&secrets(secret)).unwrap()
 }
 
 async fn code(response: Response) -> (u16, String) {

@@ -51,7 +51,7 @@ impl LocalNode {
     /// not have loaded the newest secret yet. The tokens are valid until the end of tomorrow, in case the node's clock
     /// shows a different day.
     pub(super) fn token(&self) -> Option<String> {
-        let access = Access { role: AccessRole::Admin, name: "command-line".to_owned(), until: day(1) };
+        let access = Access::new(AccessRole::Admin, "command-line".to_owned(), day(1));
         access.tokens(self.secrets.as_ref()?).ok()
     }
 }

@@ -1,5 +1,7 @@
 //! `tenure token`: creates API tokens for calling the cluster from other machines.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use tenure_director_rules::Prefix;
 use tenure_document::id::ServiceName;
@@ -15,6 +17,9 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   Create a read-only token that is valid for 30 days:
     tenure token ci --read-only --days 30
+
+  Create a token that shows only one customer's flows:
+    tenure token acme --read-only --label customer=acme
 
   Create a token for a service that advertises itself to directors:
     tenure token files-eu --serves /data/eu
@@ -40,6 +45,10 @@ pub(super) struct Token {
     /// Allow the token to read, but not to change anything.
     #[arg(long)]
     read_only: bool,
+    /// With --read-only: show only the flows that have this label, and nothing else about the cluster. If repeated, a
+    /// flow must have all of the labels.
+    #[arg(long = "label", short = 'l', value_name = "K=V", value_parser = label, requires = "read_only")]
+    labels: Vec<(String, String)>,
     /// Create a token that can only advertise the service NAME to directors. The service may serve only this path and
     /// the paths below it. Can be repeated.
     #[arg(long, value_name = "PATH", value_parser = Prefix::new, conflicts_with_all = ["read_only", "ca"])]
@@ -50,6 +59,15 @@ pub(super) struct Token {
     /// Print the cluster's CA certificate instead of a token, for clients such as curl that need it as a file.
     #[arg(long, conflicts_with_all = ["name", "read_only", "days"])]
     ca: bool,
+}
+
+fn label(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once('=').filter(|(key, _)| !key.is_empty()) {
+        // In a list of labels, a backslash escapes the comma that follows it.
+        Some((_, value)) if value.ends_with('\\') => Err("the value must not end with a backslash"),
+        Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
+        None => Err("a label has the form key=value, such as customer=acme"),
+    }
 }
 
 impl Token {
@@ -75,7 +93,13 @@ impl Token {
             return Err(Failure::Usage(why));
         }
         let role = if self.read_only { AccessRole::Read } else { AccessRole::Admin };
-        let access = Access { role, name: name.clone(), until: day(self.days) };
+        let labels = BTreeMap::from_iter(self.labels.iter().cloned());
+        if self.labels.iter().any(|(key, value)| labels[key] != *value) {
+            return Err(Failure::Usage(
+                "a flow must have all labels of the token, so give each key only one value".to_owned(),
+            ));
+        }
+        let access = Access { labels, ..Access::new(role, name.clone(), day(self.days)) };
         show::line(access.token(&secrets).map_err(broken)?)
     }
 }
