@@ -26,6 +26,7 @@ const ADDED: Additions = &[
     ("params.*.oauth2.refresh_token", Release(0, 5, 0)),
     ("params.*.time", Release(0, 5, 0)),
     ("backfill", Release(0, 5, 0)),
+    ("supervision.max_rate", Release(0, 5, 0)),
     ("continuity.repeats", Release(0, 5, 0)),
     ("continuity.settle", Release(0, 5, 0)),
     ("sink.*.columns.*.meta and at", Release(0, 5, 0)),

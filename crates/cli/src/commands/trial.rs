@@ -313,10 +313,11 @@ impl Trial {
     }
 }
 
-/// Removes the sink's `linger`, so that the rows of each message reach the recorder before the next message is read.
+/// Removes `linger` and `max_rate`, so that the rows of each message reach the recorder before the next message is read.
 fn without_linger(spec: Spec) -> Result<Spec, Failure> {
     let mut document = spec.into_document();
     document.sink.settings_mut().clear_linger();
+    document.supervision.max_rate = None;
     document.check().map_err(|problems| Failure::failed(problems[0].to_string()))
 }
 

@@ -232,6 +232,7 @@ codes! {
         PositionsNotIntegers "positions_not_integers" "The position has `order: consecutive`, but its values are not integers."
         NoRecordTime "no_record_time" "Records have no readable time at `supervision.lag.at`."
         ColumnNeverFilled "column_never_filled" "A column has had no value in any record so far."
+        RateLimited "rate_limited" "The feed sends more than `supervision.max_rate` allows, so its records are delayed."
         DataAnswered "data_answered" "Messages that seem to be data match a rule in `answers`, and are not stored."
         NextPageUnread "next_page_unread" "The response shows signs of further pages, which the flow does not request."
         NextPageLikely "next_page_likely" "The body of a finite flow's response suggests further pages, which the flow does not request."

@@ -231,7 +231,7 @@ fn a_supervision() -> BoxedStrategy<Supervision> {
             freshness,
             reconnect,
             on_lease_loss,
-            lag: None,
+            ..Supervision::default()
         })
         .boxed()
 }

@@ -31,6 +31,7 @@ impl Shared<Document> {
         self.check_placement(&mut problems);
         self.check_freshness(&mut problems);
         self.check_lag(&mut problems);
+        self.check_max_rate(&mut problems);
         self.check_continuity(&mut problems);
         self.check_backfill(&mut problems);
         let flow_guarantees = guarantees(&self);
@@ -85,6 +86,19 @@ impl Document {
             );
             problems.add("supervision.reconnect", message);
         }
+    }
+
+    fn check_max_rate(&self, problems: &mut ProblemList) {
+        let message = match &self.sink {
+            _ if self.supervision.max_rate.is_none() => return,
+            _ if self.continuity.is_some() => {
+                "cannot be combined with `continuity`, whose second connection would take a delayed record for a missed one"
+            }
+            _ if self.copies_body() => "counts records, and the codec `bytes` has none",
+            super::Sink::Serve(_) => "has no effect on a `serve` sink, whose reader sets the pace",
+            _ => return,
+        };
+        problems.add("supervision.max_rate", message);
     }
 
     fn check_lag(&self, problems: &mut ProblemList) {

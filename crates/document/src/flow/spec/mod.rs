@@ -14,6 +14,7 @@ mod param_list;
 mod param_time;
 mod pool;
 mod problems;
+mod record_rate;
 mod secret;
 mod sink;
 mod source;
@@ -37,6 +38,7 @@ pub use param::{CLOCK_PLACEHOLDERS, Param, REFRESH_URL_PARAM};
 pub use param_list::{ITEM_SEPARATOR, ParamItem};
 pub use param_time::{TimeOrigin, TimeParam};
 pub use pool::DocumentPool;
+pub use record_rate::RecordRate;
 use schemars::JsonSchema;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 use serde::{Deserialize, Serialize};
@@ -160,8 +162,8 @@ fn is_one(weight: &i64) -> bool {
     *weight == 1
 }
 
-/// Timeouts for an idle feed, and the behaviour when the node loses contact with the cluster. Changing one of these
-/// settings restarts the flow.
+/// Timeouts for an idle feed, a limit for a busy one, and the behaviour when the node loses contact with the cluster.
+/// Changing one of these settings restarts the flow.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Supervision {
@@ -183,6 +185,10 @@ pub struct Supervision {
     /// For example `{ at: /ts, max: 1m }`. Default: lag is not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<Box<LagLimit>>,
+    /// The highest rate at which the flow stores records, such as `50/s`, `600/m` or `10000/h`. Further records wait at
+    /// the upstream or in the flow's backlog. Default: no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_rate: Option<RecordRate>,
 }
 
 /// The field that holds a record's timestamp, and how old that timestamp may be.
@@ -212,9 +218,10 @@ impl Document {
     /// must hold for every setting that a pipeline, a source or a sink reads.
     pub fn needs_restart(&self, new: &Document) -> bool {
         // Destructure every field, so that a new field does not compile until it is handled here.
-        let Supervision { freshness, reconnect, on_lease_loss: _, lag: _ } = self.supervision;
+        let Supervision { freshness, reconnect, on_lease_loss: _, lag: _, max_rate } = self.supervision;
         !self.same_pipeline(new)
             || (freshness, reconnect) != (new.supervision.freshness, new.supervision.reconnect)
+            || max_rate != new.supervision.max_rate
             || stops_on_lease_loss(self) != stops_on_lease_loss(new)
     }
 
@@ -540,7 +547,7 @@ mod tests {
             "codec": { "lines": {} }, "sink": { "sqlite": { "path": "x", "table": "u" } }, "placement": { "weight": 2 },
             "continuity": { "mode": "overlap" }, "backfill": { "http": { "url": "http://h/" }, "codec": { "lines": {} } },
         });
-        let supervision = json!({ "freshness": "5s", "reconnect": "5s", "on_lease_loss": "stop", "lag": { "at": "/t", "max": "1m" } });
+        let supervision = json!({ "freshness": "5s", "reconnect": "5s", "on_lease_loss": "stop", "lag": { "at": "/t", "max": "1m" }, "max_rate": "5/s" });
         let restarts = |field: &str, value: serde_json::Value| {
             let mut new = old.clone();
             new[field] = value;

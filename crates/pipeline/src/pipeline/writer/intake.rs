@@ -58,6 +58,8 @@ pub(in crate::pipeline) struct Intake {
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
     /// when this value is [`BATCH_RECORDS`].
     window: u32,
+    /// The limit on the number of records in `pending` that follows from `supervision.max_rate`.
+    max_records: u16,
     /// Present while `window` must not grow. The time counts from the start of the run.
     pub(super) window_held_for: CompactSpan,
     /// Whether `pending` is full, for a flow whose batches become files. The result depends on other flows' memory, so
@@ -138,6 +140,11 @@ impl Intake {
             pending: Batch::default(),
             other_bytes: 0,
             window: narrow(window),
+            max_records: spec
+                .supervision
+                .max_rate
+                .and_then(|rate| rate.per_second().try_into().ok())
+                .unwrap_or(u16::MAX),
             window_held_for: CompactSpan::of(None),
             is_file_full: false,
             sent: SentBatch::default(),
@@ -204,7 +211,7 @@ impl Intake {
             return self.is_file_full;
         }
         let waiting = self.waiting();
-        waiting >= self.window()
+        waiting >= self.window().min(self.max_records.into())
             || self.weight() >= self.window_bytes()
             // Ignore the memory budget while the batch is empty. Otherwise the flow might never make progress.
             || (waiting > 0 && self.share.is_exhausted())

@@ -14,7 +14,7 @@ use futures_util::{
     future::{BoxFuture, maybe_done},
 };
 use tenure_codec::record::Batch;
-use tenure_document::moment::Moment;
+use tenure_document::{flow::reason::Code, moment::Moment};
 use tenure_flow_rules::fence_load::flow_interval;
 
 use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
@@ -30,8 +30,9 @@ pub(super) struct Schedule {
     /// The sink option `linger`, or the sink's [period between files](crate::sink::Pacing::file_period).
     pub(super) linger: CompactSpan,
     timer: Option<BoxFuture<'static, ()>>,
-    /// Timer for writing a batch that has a new position but no rows. It is rare, so a second box keeps the field small.
-    position_due: Option<Box<BoxFuture<'static, ()>>>,
+    /// Timer for a batch that has a new position but no rows, or that waits for `supervision.max_rate`. It is rare, so a
+    /// second box keeps the field small.
+    due: Option<Box<BoxFuture<'static, ()>>>,
     /// Whether `timer` was set for a file that a user is waiting for.
     pub(super) has_short_period: bool,
     /// Whether an earlier run of this document on this node has stored a row.
@@ -48,7 +49,7 @@ impl Schedule {
         Schedule {
             linger,
             timer: None,
-            position_due: None,
+            due: None,
             has_short_period: false,
             has_stored_before: false,
             write_may_wait: false,
@@ -74,25 +75,49 @@ impl Writer {
         }
         // Delay a batch that has a new position but no rows, so that filtered records do not each cost a commit. A
         // source is exempt if its upstream is waiting for acknowledgements.
-        let world = &parts.world;
         if self.intake.has_only_a_position() && reader.is_open && !reader.awaits_commit {
-            let wait = self.since.after(POSITION_INTERVAL).since(world.now());
-            if !wait.is_zero()
-                && self
-                    .schedule
-                    .position_due
-                    .get_or_insert_with(|| Box::new(world.sleep(wait)))
-                    .poll_unpin(cx)
-                    .is_pending()
-            {
+            if self.waits_until(self.since.after(POSITION_INTERVAL), cx, parts) {
                 return false;
             }
             self.intake.pending.position.take_if(|position| self.stored.position.as_ref() == Some(position));
         }
-        self.schedule.position_due = None;
+        if self.waits_for_rate(cx, parts) {
+            return false;
+        }
+        self.schedule.due = None;
         self.schedule.timer = None;
         self.schedule.awaits_more = false;
         !self.intake.pending.is_empty()
+    }
+
+    /// Returns true until the previous batch has had its share of `supervision.max_rate`. A full batch is not read any
+    /// further meanwhile, as with a slow sink. A stop does not wait.
+    fn waits_for_rate(&mut self, cx: &mut Context<'_>, parts: &Parts) -> bool {
+        let Some(rate) = parts.spec.supervision.max_rate.filter(|_| !self.is_stopping()) else { return false };
+        let is_waiting =
+            self.waits_until(self.since.after(rate.time_for(self.intake.sent.records() as u32)), cx, parts);
+        let is_full = self.intake.is_full();
+        if is_waiting && is_full && !parts.gauge.has_problem(Code::RateLimited) {
+            let detail =
+                format!("the feed sends more than {rate}, so its records are delayed; see `supervision.max_rate`");
+            parts.gauge.set_problem(Code::RateLimited, Some(&detail));
+        } else if !is_waiting && !is_full {
+            parts.gauge.set_problem(Code::RateLimited, None);
+        }
+        is_waiting
+    }
+
+    fn waits_until(&mut self, due: Moment, cx: &mut Context<'_>, parts: &Parts) -> bool {
+        loop {
+            let wait = due.since(parts.world.now());
+            if wait.is_zero() {
+                return false;
+            }
+            if self.schedule.due.get_or_insert_with(|| Box::new(parts.world.sleep(wait))).poll_unpin(cx).is_pending() {
+                return true;
+            }
+            self.schedule.due = None;
+        }
     }
 
     /// Returns true while the next batch, which is not empty, must be held back.
