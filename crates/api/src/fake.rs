@@ -55,6 +55,7 @@ pub(crate) fn settings() -> ApiSettings {
         tails: Default::default(),
         parcels: Default::default(),
         archives: Default::default(),
+        trials: Default::default(),
         health: Default::default(),
         metric_labels: tenure_node::metric_labels::MetricLabels::new(&["customer".to_owned()], None).unwrap(),
     }

@@ -173,7 +173,7 @@ pub(crate) async fn read(State(app): State<Shared>, Path(id): Path<String>) -> R
     if let Some(record) = snapshot.records().unreadable.flow(&id) {
         return Err(BackendError::WrongState(record.reason().detail).into());
     }
-    let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
+    let flow = snapshot.flow(now, &id).ok_or_else(|| not_created(&snapshot, &id))?;
     // The ETag reflects only the flow's store entry. The response also contains the observed state, which changes
     // independently, so the response must not be cached.
     let headers = [(header::ETAG, entity_tag(flow.record.modified)), (header::CACHE_CONTROL, "no-store".to_owned())];
@@ -243,6 +243,15 @@ pub(crate) async fn history(State(app): State<Shared>, Path(id): Path<String>) -
 /// Returns the error for a flow that does not exist.
 pub(crate) fn not_found(id: &FlowId) -> Problem {
     BackendError::NotFound { kind: "flow", name: id.to_string() }.into()
+}
+
+/// Like [`not_found`], but names the bad row from which a catalog could not create the flow, if there is one.
+fn not_created(snapshot: &ClusterSnapshot, id: &FlowId) -> Problem {
+    let hint = snapshot.records().catalogs.keys().find_map(|name| {
+        let row = snapshot.catalog_status(name)?.0.bad.iter().find(|row| row.flow.as_ref() == Some(id))?;
+        Some(format!("its row in the catalog {name} is bad: {}", row.why))
+    });
+    hint.into_iter().fold(not_found(id), Problem::hint)
 }
 
 /// Predicts the outcome of applying this document, for a dry run.

@@ -53,6 +53,7 @@ pub mod serve;
 mod settings;
 mod stream;
 mod tail;
+pub mod trials;
 mod usage;
 pub mod views;
 

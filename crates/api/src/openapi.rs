@@ -126,6 +126,7 @@ pub(crate) fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(catalogs::read))
         .routes(routes!(catalogs::approve))
         .routes(routes!(catalogs::prune))
+        .routes(routes!(crate::trials::try_row))
         .routes(routes!(rollouts::pause))
         .routes(routes!(rollouts::resume))
         .routes(routes!(rollouts::roll_back))

@@ -32,6 +32,8 @@ pub struct ApiSettings {
     pub tails: tenure_node::tails::Tails,
     /// This node's access to the gaps and rejected records in the flows' databases.
     pub archives: Archives,
+    /// Tests the rows of catalogs.
+    pub trials: crate::trials::Trials,
     /// Accepts the backlogs that other nodes pass to this node.
     pub parcels: ParcelInbox,
     /// This node's health. The readiness check uses it together with the state of the node's session.
@@ -52,6 +54,7 @@ impl ApiSettings {
             outlets: Default::default(),
             tails: Default::default(),
             archives: Default::default(),
+            trials: Default::default(),
             parcels: Default::default(),
             health: Default::default(),
             metric_labels: config.metric_labels.clone(),

@@ -68,6 +68,7 @@ use crate::{
     spool_dir::SpoolDir,
     status_push,
     status_push::Neighbourhood,
+    trials::{self, RunTrial},
 };
 
 /// Maximum time for each cleanup step after the node has handed everything over.
@@ -86,6 +87,8 @@ pub struct NodeHost {
     /// Called when the node cannot continue. If the hook returns, the node's tasks are cancelled. A pipeline that
     /// blocks its thread cannot be cancelled, so only a hook that exits the process is certain to stop a strict flow.
     pub on_fatal_error: FatalErrorHook,
+    /// Tests the rows of catalogs for the API, if the program can do that.
+    pub run_trial: Option<RunTrial>,
 }
 
 /// The reason why a running node must be stopped.
@@ -138,6 +141,7 @@ impl HostedNode {
         })?;
         let api_address = listener.local_addr().map_err(|error| StartError(error.to_string()))?;
         let settings = ApiSettings::new(config, identify::load(config, &*control)?);
+        host.run_trial.into_iter().for_each(|run| settings.trials.connect(trials::restricted(config, run)));
         let data_plane = DataPlanePorts::bind(&config.dps).await.map_err(StartError)?;
         let (front_out, front) = oneshot::channel();
         let mut api_server = JoinSet::new();

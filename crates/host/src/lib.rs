@@ -13,4 +13,5 @@ pub mod recipients;
 mod restore_times;
 pub mod spool_dir;
 pub mod status_push;
+pub mod trials;
 pub mod up;

@@ -9,7 +9,10 @@ use tenure_system::{descriptors::raise_limit, error::StartError, signals::Signal
 use tokio::runtime::{Handle, Runtime};
 use tracing::{Level, warn};
 
-use crate::hosted::{HostedNode, NodeFailure, NodeHost};
+use crate::{
+    hosted::{HostedNode, NodeFailure, NodeHost},
+    trials::RunTrial,
+};
 
 /// Stack size of the runtime threads. In a debug build, parsing YAML or an expression down to its depth limit
 /// overflows the usual 2 MiB.
@@ -23,10 +26,10 @@ const STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 
 ///
 /// # Errors
 /// The node cannot start. The message includes the remedy.
-pub fn run(config: &Config, flows: LoadedDocuments) -> Result<(), StartError> {
+pub fn run(config: &Config, flows: LoadedDocuments, run_trial: RunTrial) -> Result<(), StartError> {
     let control = runtime("control", 2)?;
     let data = runtime("data", std::thread::available_parallelism().map_or(2, usize::from))?;
-    let done = control.block_on(run_node(config, data.handle().clone(), flows));
+    let done = control.block_on(run_node(config, data.handle().clone(), flows, run_trial));
     data.shutdown_timeout(Duration::from_millis(200));
     control.shutdown_timeout(Duration::from_millis(500));
     done
@@ -42,10 +45,19 @@ fn runtime(name: &str, threads: usize) -> Result<Runtime, StartError> {
         .map_err(|error| StartError(format!("cannot start the {name} threads: {error}")))
 }
 
-async fn run_node(config: &Config, data: Handle, flows: LoadedDocuments) -> Result<(), StartError> {
+async fn run_node(
+    config: &Config,
+    data: Handle,
+    flows: LoadedDocuments,
+    run_trial: RunTrial,
+) -> Result<(), StartError> {
     let mut signals = Signals::new()?;
     raise_limit();
-    let host = NodeHost { data, on_fatal_error: Arc::new(|why| critical_task::abort_process(why)) };
+    let host = NodeHost {
+        data,
+        on_fatal_error: Arc::new(|why| critical_task::abort_process(why)),
+        run_trial: Some(run_trial),
+    };
     let mut node = tokio::select! {
         started = HostedNode::start(config, flows, host) => started?,
         () = signals.shutdown_requested() => return Ok(()),

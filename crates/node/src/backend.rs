@@ -21,6 +21,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
+use serde_json::value::RawValue;
 use tenure_control::{
     catalog::{FieldChange, Harm, HarmedFlows, ListDigest, Survey},
     cluster_state::Stored,
@@ -150,6 +151,9 @@ pub trait CatalogBackend: Send + Sync {
         change: CatalogChange,
         caller: Caller,
     ) -> BoxFuture<'_, Result<Revision, BackendError>>;
+
+    /// Returns the flows that a catalog would make from `row`, with their secrets decrypted. Nothing is stored.
+    fn flows_of_row(&self, name: CatalogName, row: Box<RawValue>) -> BoxFuture<'_, Result<Vec<Spec>, BackendError>>;
 
     /// Restores version `to` of a catalog, or else the last version that has reached all flows. The flows are changed
     /// without waves.

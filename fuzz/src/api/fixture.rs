@@ -67,6 +67,7 @@ pub(super) fn settings() -> ApiSettings {
         tails: Default::default(),
         parcels: Default::default(),
         archives: Default::default(),
+        trials: Default::default(),
         metric_labels: None,
         health: Default::default(),
     }

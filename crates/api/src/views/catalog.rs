@@ -259,6 +259,17 @@ impl CatalogLine {
     }
 }
 
+/// The result of testing a row.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RowTrialView {
+    /// The error of the first flow that would store nothing useful; null if the row works.
+    pub error: Option<String>,
+    /// For each flow of the row, what `tenure try --output json` prints. A flow that was not tried has only `flow`,
+    /// `error` and possibly `warnings`.
+    #[schema(value_type = Vec<Object>)]
+    pub flows: Vec<serde_json::Value>,
+}
+
 impl CatalogView {
     pub(crate) fn of(snapshot: &ClusterSnapshot, name: &CatalogName, now: Moment) -> Option<CatalogView> {
         let document = snapshot.records().catalogs.get(name)?.value.document.hidden();

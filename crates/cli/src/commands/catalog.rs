@@ -5,6 +5,7 @@ mod output;
 mod prune;
 mod rollback;
 mod rollout;
+mod trial;
 
 use std::time::{Duration, Instant};
 
@@ -65,6 +66,10 @@ pub(super) enum Catalog {
         #[arg(required = true, value_name = "FILE")]
         files: Vec<String>,
     },
+    /// Test a row before you save it: a server connects to the upstream of each of its flows, and stores nothing.
+    ///
+    /// `--output json` shows the conversation and the rows. The exit code is 1 if a flow would store nothing useful.
+    Try(trial::RowTrial),
     /// Read a catalog's rows now, instead of waiting for the next scheduled read.
     Read {
         /// The name of the catalog.
@@ -148,6 +153,7 @@ impl Catalog {
                 if is_table { output::one(&view) } else { show::json(client.format, &view) }
             }
             Catalog::Check { files } => check(client, files).await,
+            Catalog::Try(trial) => trial.run(client).await,
             Catalog::Read { name } => {
                 let response: CatalogOutcomeView = client.post(&["v1", "catalogs", name, "read"], None).await?;
                 let outcome = CatalogOutcomeView { outcome: "read".to_owned(), ..response };

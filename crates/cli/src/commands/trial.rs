@@ -21,8 +21,11 @@ use std::{
 };
 
 use clap::{Args, builder::RangedI64ValueParser};
+use futures_util::future::BoxFuture;
 use indicatif::ProgressBar;
 use serde::Serialize;
+use serde_json::Value;
+use tenure_api::trials::TrialLimits;
 use tenure_codec::record::Position;
 use tenure_config::RawConfig;
 use tenure_document::{
@@ -129,7 +132,7 @@ struct ReportWithBackfill<'r> {
 
 impl Trial {
     pub(super) async fn run(&self, format: Format) -> Result<(), Failure> {
-        let spec = Arc::new(without_linger(self.flow().await?)?);
+        let spec = Arc::new(without_linger(self.flow().await?).map_err(Failure::failed)?);
         let (opener, clock) = (self.opener(&spec)?, TrialClock { started: Instant::now() });
         let started = (&clock as &dyn World).unix_micros() / 1_000;
         if self.backfill && spec.backfill.is_none() {
@@ -149,7 +152,7 @@ impl Trial {
 
         let spinner = ProgressBar::new_spinner().with_message(format!("trying {} for up to {}", spec.id, self.timeout));
         spinner.enable_steady_tick(Duration::from_millis(100));
-        let exit = self.record(opener, &recorder).await;
+        let exit = record(opener, &recorder, self.position.as_deref(), tokio::signal::ctrl_c()).await;
         let report = TrialReport::of(&recorder, exit);
         let backfill = match self.backfill && (report.error.is_none() || chosen.is_some()) {
             true => {
@@ -266,59 +269,78 @@ impl Trial {
         }
         Ok(Arc::new(Sources::new(commands)))
     }
+}
 
-    /// Reads the feed until the recorder has enough records, the source ends, the time is up or Ctrl-C is pressed.
-    async fn record(&self, opener: Arc<dyn Opener>, recorder: &Arc<Recorder>) -> Exit {
-        let read = async {
-            match recorder.spec.copies_body() {
-                true => source::download(&*opener, recorder).await,
-                false => pipeline::run(self.parts(opener, recorder)).await,
-            }
-        };
-        let listening = Arc::clone(recorder);
-        let listener: transcript::TranscriptListener = Arc::new(move |sent| listening.transmission(sent));
-        let mut read = pin!(transcript::listen(listener, read));
-        tokio::select! {
-            exit = &mut read => return exit,
-            () = tokio::time::sleep(self.timeout.0) => recorder.end(TrialEnd::Timeout),
-            Ok(()) = tokio::signal::ctrl_c() => recorder.end(TrialEnd::Interrupted),
+/// Tries a flow on a server, for `POST /v1/catalogs/NAME/try`.
+pub(super) fn for_api(
+    opener: Arc<dyn Opener>,
+    spec: Spec,
+    limits: TrialLimits,
+) -> BoxFuture<'static, Result<Value, String>> {
+    Box::pin(async move {
+        let spec = Arc::new(without_linger(spec)?);
+        let masks = Masks::of(&spec).await.map_err(|reason| reason.detail)?;
+        let recorder = Arc::new(Recorder::new(spec, masks, limits.records, limits.timeout));
+        let exit = record(opener, &recorder, None, std::future::pending()).await;
+        serde_json::to_value(TrialReport::of(&recorder, exit)).map_err(|error| error.to_string())
+    })
+}
+
+/// Reads the feed until the recorder has enough records, the source ends, the time is up or `interrupted` completes.
+async fn record(
+    opener: Arc<dyn Opener>,
+    recorder: &Arc<Recorder>,
+    position: Option<&str>,
+    interrupted: impl Future<Output = io::Result<()>>,
+) -> Exit {
+    let read = async {
+        match recorder.spec.copies_body() {
+            true => source::download(&*opener, recorder).await,
+            false => pipeline::run(parts(opener, recorder, position)).await,
         }
-        read.await
+    };
+    let listening = Arc::clone(recorder);
+    let listener: transcript::TranscriptListener = Arc::new(move |sent| listening.transmission(sent));
+    let mut read = pin!(transcript::listen(listener, read));
+    tokio::select! {
+        exit = &mut read => return exit,
+        () = tokio::time::sleep(recorder.timeout) => recorder.end(TrialEnd::Timeout),
+        Ok(()) = interrupted => recorder.end(TrialEnd::Interrupted),
     }
+    read.await
+}
 
-    fn parts(&self, opener: Arc<dyn Opener>, recorder: &Arc<Recorder>) -> Parts {
-        let position =
-            self.position.as_deref().map(|text| Position(recorder.spec.source.requested_position(text).into()));
-        // No sink checks this grant, so its token and holder have no meaning.
-        let grant = Grant {
-            flow: recorder.spec.id.clone(),
-            token: Token::first(1, 1),
-            holder: Holder(0),
-            origin: 0,
-            context: None,
-            on_lease_loss: OnLeaseLoss::RideThrough,
-            validity: Validity::default(),
-        };
-        Parts {
-            grant,
-            spec: Arc::clone(&recorder.spec),
-            sink: Arc::new(RecordingSink { recorder: Arc::clone(recorder), position }),
-            opener: Arc::new(RecordingOpener { opener, recorder: Arc::clone(recorder) }),
-            world: Arc::new(TrialClock { started: Instant::now() }),
-            memory: MemoryBudget::default(),
-            stop: recorder.stop.clone(),
-            gauge: Arc::clone(&recorder.gauge),
-            on_phase: Arc::new(|_| ()),
-        }
+fn parts(opener: Arc<dyn Opener>, recorder: &Arc<Recorder>, position: Option<&str>) -> Parts {
+    let position = position.map(|text| Position(recorder.spec.source.requested_position(text).into()));
+    // No sink checks this grant, so its token and holder have no meaning.
+    let grant = Grant {
+        flow: recorder.spec.id.clone(),
+        token: Token::first(1, 1),
+        holder: Holder(0),
+        origin: 0,
+        context: None,
+        on_lease_loss: OnLeaseLoss::RideThrough,
+        validity: Validity::default(),
+    };
+    Parts {
+        grant,
+        spec: Arc::clone(&recorder.spec),
+        sink: Arc::new(RecordingSink { recorder: Arc::clone(recorder), position }),
+        opener: Arc::new(RecordingOpener { opener, recorder: Arc::clone(recorder) }),
+        world: Arc::new(TrialClock { started: Instant::now() }),
+        memory: MemoryBudget::default(),
+        stop: recorder.stop.clone(),
+        gauge: Arc::clone(&recorder.gauge),
+        on_phase: Arc::new(|_| ()),
     }
 }
 
 /// Removes `linger` and `max_rate`, so that the rows of each message reach the recorder before the next message is read.
-fn without_linger(spec: Spec) -> Result<Spec, Failure> {
+fn without_linger(spec: Spec) -> Result<Spec, String> {
     let mut document = spec.into_document();
     document.sink.settings_mut().clear_linger();
     document.supervision.max_rate = None;
-    document.check().map_err(|problems| Failure::failed(problems[0].to_string()))
+    document.check().map_err(|problems| problems[0].to_string())
 }
 
 fn read_body(path: &str) -> Result<Vec<u8>, Failure> {

@@ -59,7 +59,7 @@ pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     }
     log(&config.log, config.log_format);
     config.warnings.iter().for_each(|warning| warn!("{warning}"));
-    Ok(finish(config.log_format, tenure_host::up::run(&config, flows), format))
+    Ok(finish(config.log_format, tenure_host::up::run(&config, flows, super::trial::for_api), format))
 }
 
 /// Runs a director, and returns after it has shut down.

@@ -3,12 +3,16 @@
 use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
+use serde_json::value::RawValue;
 use tenure_codec::list::MAX_LIST_ROWS;
-use tenure_control::catalog::Listing;
+use tenure_control::{
+    catalog::{Listing, split::divide},
+    cluster_state::ClusterState,
+};
 use tenure_document::{
     catalog::{CatalogDocument, ListSplit, RowFormat},
     flow::{
-        Document,
+        Document, Spec,
         spec::{HasSecrets, Param, Secret},
     },
 };
@@ -25,6 +29,9 @@ const STEPS_PER_YIELD: usize = 1000;
 /// Maximum total size of one catalog's flow documents, as JSON. With a large template, even a few rows can exceed it.
 const MAX_FLOW_BYTES: usize = 160 * 1024 * 1024;
 
+/// Maximum number of flows in the trial of one row, because each opens a connection.
+const MAX_TRIED_FLOWS: usize = 16;
+
 /// Reads catalogs.
 #[derive(Clone)]
 pub struct Lister {
@@ -37,11 +44,7 @@ pub struct Lister {
 impl Lister {
     /// Reads all of the catalog's rows, or returns the reason why that failed.
     pub(super) async fn list(&self, mut catalog: CatalogDocument, keyring: &Keyring) -> Result<Listing, String> {
-        keyring.open(&mut catalog);
-        if catalog.has_secret(Secret::is_sealed) {
-            return Err("this cluster's keys cannot decrypt the catalog's secrets; apply the catalog again".to_owned());
-        }
-        let template = Template::new(&catalog).map_err(|problems| problems[0].to_string())?;
+        let template = opened_template(&mut catalog, keyring)?;
         let read = self.world.timeout(READ_TIMEOUT, self.rows.read(&catalog.from)).await;
         let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the catalog's rows"))??;
         template.check_list(&rows)?;
@@ -69,6 +72,38 @@ impl Lister {
         }
         Ok(listing)
     }
+}
+
+/// Decrypts the catalog's secrets, and parses its template.
+fn opened_template(catalog: &mut CatalogDocument, keyring: &Keyring) -> Result<Template, String> {
+    keyring.open(catalog);
+    if catalog.has_secret(Secret::is_sealed) {
+        return Err("this cluster's keys cannot decrypt the catalog's secrets; apply the catalog again".to_owned());
+    }
+    Template::new(catalog).map_err(|problems| problems[0].to_string())
+}
+
+/// Returns the flows of one row for a trial, or the reason why the row is bad. Their secrets are not sealed.
+pub(super) fn flows_of_row(
+    mut catalog: CatalogDocument,
+    row: &RawValue,
+    keyring: &Keyring,
+) -> Result<Vec<Spec>, String> {
+    let (template, mut flows) = (opened_template(&mut catalog, keyring)?, Vec::new());
+    for flow in template.fill(1, row) {
+        let parts = flow.and_then(|flow| match &catalog.split {
+            Some(split) => divide(split, flow, &ClusterState::default()),
+            None => Ok(vec![flow]),
+        });
+        flows.extend(parts.map_err(|bad| bad.why)?);
+        if flows.len() > MAX_TRIED_FLOWS {
+            return Err(format!("the row makes more than {MAX_TRIED_FLOWS} flows; try a row with fewer feeds"));
+        }
+    }
+    if flows.is_empty() {
+        return Err("the row makes no flow; check the catalog's `where` and `each`".to_owned());
+    }
+    flows.into_iter().map(|flow| flow.check().map_err(|problems| problems[0].to_string())).collect()
 }
 
 /// The work done so far on one read of a list.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use futures_util::future::BoxFuture;
+use serde_json::value::RawValue;
 use tenure_control::{
     catalog::{Catalog, CatalogAction, FieldChange, Owner, Stamp, Survey},
     cluster_state::ClusterState,
@@ -32,7 +33,10 @@ use crate::{
         catalogs::{self, CatalogUpdate},
         core_revision, holds, join, requests,
     },
-    runtime::calls::{MAX_ATTEMPTS, STORE_TIMEOUT},
+    runtime::{
+        calls::{MAX_ATTEMPTS, STORE_TIMEOUT},
+        lister,
+    },
 };
 
 /// Number of flows that a catalog preview shows in full.
@@ -123,6 +127,14 @@ impl CatalogBackend for ServerBackend {
                 positions.extend(change.map(|change| (id.clone(), change)));
             }
             Ok(CatalogPreview { effect, changes, effects: survey.effects(state), survey, samples, positions })
+        })
+    }
+
+    fn flows_of_row(&self, name: CatalogName, row: Box<RawValue>) -> BoxFuture<'_, Result<Vec<Spec>, BackendError>> {
+        Box::pin(async move {
+            let stored = self.read_model.snapshot().records().catalogs.get(&name).map(|it| it.value.document.clone());
+            let catalog = stored.ok_or_else(|| BackendError::NotFound { kind: "catalog", name: name.to_string() })?;
+            lister::flows_of_row(catalog, &row, &self.keys.for_comparing().await?).map_err(BackendError::Invalid)
         })
     }
 
