@@ -9,6 +9,7 @@ mod file;
 pub mod identify;
 mod name;
 mod node;
+mod notify;
 mod raw;
 mod size;
 mod store;
@@ -23,6 +24,7 @@ pub use self::{
         TrustedIssuer,
     },
     node::{Config, LocalApiConfig, LocalDpsConfig},
+    notify::NotifySettings,
     raw::{RawConfig, RawExec},
     size::ByteSize,
     store::{DatabaseKind, DynamoDbStore, JournalDatabase, PostgresStore, StoreKind, schema},

@@ -23,6 +23,7 @@ use tenure_system::{access::FlowAccess, disk::Disk};
 use crate::{
     dps::{DpsConfig, RawDps},
     ecs, name,
+    notify::{self, NotifySettings},
     raw::{LABEL_SYNTAX, RawConfig, RawExec},
     size::ByteSize,
     store::StoreKind,
@@ -88,6 +89,8 @@ pub struct Config {
     pub timing: Timing,
     /// Commands that `exec` sources may run, by name.
     pub exec: BTreeMap<String, Vec<String>>,
+    /// The receivers of messages about incidents, by name. A worker has none.
+    pub notify: BTreeMap<String, NotifySettings>,
     /// Rate limits on new connections to upstreams, keyed by `host` or `host:port`.
     pub connection_limits: BTreeMap<String, Limit>,
     /// The environment variables and directories that flows and catalogs may read.
@@ -338,6 +341,8 @@ impl RawConfig {
         let spool_limit = spool_limit(self.spool_limit, &mut problems);
         let shutdown_timeout = shutdown_timeout(self.shutdown_timeout, &mut problems);
         let exec = commands(self.exec, &mut problems);
+        let notify = if role == Role::Worker { BTreeMap::new() } else { self.notify };
+        notify::check(&notify, &mut problems);
         if !problems.is_empty() {
             return Err(problems);
         }
@@ -378,6 +383,7 @@ impl RawConfig {
             exec,
             dps,
             swap_interval,
+            notify,
             connection_limits: self.connection_limits,
             flow_access: flow_access(self.flow_access),
             warnings: Vec::new(),

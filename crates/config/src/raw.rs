@@ -185,6 +185,9 @@ pub struct RawConfig {
     /// The commands that `exec` sources may run. Set only in the settings file, as `[exec.NAME]`.
     #[arg(skip)]
     pub exec: BTreeMap<String, RawExec>,
+    /// The webhooks that receive messages about incidents. Set only in the settings file, as `[notify.NAME]`.
+    #[arg(skip)]
+    pub notify: BTreeMap<String, crate::NotifySettings>,
     /// Rate limits on new connections to upstream hosts. Set only in the settings file, as `[connection-limits]`.
     #[arg(skip)]
     pub connection_limits: BTreeMap<String, Limit>,
@@ -303,6 +306,7 @@ impl RawConfig {
             election_max: self.election_max.or(file.election_max),
             dps: file.dps,
             exec: file.exec,
+            notify: file.notify,
             flow_access: file.flow_access,
             connection_limits: file.connection_limits,
         }

@@ -22,6 +22,7 @@ pub mod coordinator;
 pub mod failure_detector;
 pub mod fitness;
 pub mod flow_status;
+pub mod incidents;
 pub mod leftovers;
 pub mod lifecycle;
 pub mod mirror;

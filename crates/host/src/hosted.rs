@@ -64,7 +64,7 @@ use crate::{
     data_dir,
     data_dir::DataDir,
     engine::{self, Engine},
-    restore_times,
+    notify, restore_times,
     spool_dir::SpoolDir,
     status_push,
     status_push::Neighbourhood,
@@ -169,6 +169,9 @@ impl HostedNode {
                 startup.transport.follow(backend);
                 running.reconcile_catalogs(move |status| neighbourhood.broadcast_catalog(status));
                 startup.start_server_tasks(backend, documents);
+                for (name, settings) in &config.notify {
+                    running.report_incidents(notify::receiver(name, settings)?);
+                }
                 startup.start_data_plane(&running, backend, data_plane);
                 Front::Server(backend.clone())
             }

@@ -46,7 +46,7 @@ use crate::{
         courier::{Courier, CourierParts},
         critical_task::{self, Process},
         failure_detector::{Neighbours, PeerEvent, StatusListener},
-        gateway,
+        gateway, incidents,
         inspection::FitnessChecks,
         leaving::Leaving,
         lister::Lister,
@@ -396,6 +396,13 @@ impl RunningNode {
     ) {
         if let Some(backend) = self.backend.clone() {
             critical_task::spawn(&self.data, "the transfer notifier", notifications::notify(backend, fail_after, send));
+        }
+    }
+
+    /// On a server, starts the task that reports incidents to `receiver`.
+    pub fn report_incidents(&self, receiver: incidents::IncidentReceiver) {
+        if let Some(backend) = self.backend.clone() {
+            critical_task::spawn(&self.data, "the incident reporter", incidents::report(backend, receiver));
         }
     }
 

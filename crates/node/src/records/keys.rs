@@ -38,6 +38,8 @@ pub const GATEWAYS: &str = "gateway/";
 pub const CHECKPOINTS: &str = "checkpoint/";
 /// Key of the record that holds the registrations of dataspace control planes.
 pub const CONTROL_PLANES: &str = "controlplanes";
+/// Key prefix of the incidents that each receiver of notifications knows of.
+pub const INCIDENTS: &str = "incidents/";
 /// Key prefix of the entries that mark each time the store's database lost data.
 pub const LOSSES: &str = "loss/";
 
@@ -90,6 +92,11 @@ pub fn catalog(name: &CatalogName) -> Key {
 /// The key of a catalog's sync record.
 pub fn sync(name: &CatalogName) -> Key {
     format!("{SYNCS}{name}").into()
+}
+
+/// The key of the incidents of the receiver `[notify.NAME]`.
+pub fn incidents(name: &str) -> Key {
+    format!("{INCIDENTS}{name}").into()
 }
 
 /// The key of a flow's checkpoint. It ends with a slash, so that it is never a prefix of another flow's checkpoint key.

@@ -27,6 +27,7 @@ pub mod inbox;
 pub mod inspection;
 pub mod leaving;
 pub mod lister;
+pub mod incidents;
 pub mod losses;
 pub mod metrics;
 pub mod failure_detector;
