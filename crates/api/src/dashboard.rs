@@ -80,7 +80,7 @@ mod tests {
         let quoted = |text: &'static str, mark: &str| -> Vec<&str> {
             text.split(mark).skip(1).filter_map(|rest| rest.split('"').next()).collect()
         };
-        let mut referenced: BTreeSet<&str> = quoted(PAGE, "\"/dashboard/").into_iter().collect();
+        let mut referenced: BTreeSet<&str> = quoted(PAGE, "\"dashboard/").into_iter().collect();
         FILES.iter().for_each(|(_, text)| referenced.extend(quoted(text, "from \"./")));
         assert_eq!(referenced, known);
     }

@@ -178,7 +178,7 @@ async function requestForEach(verb, names, { query, body }, isStillOpen, onProgr
   const work = async () => {
     while (waiting.length && isStillOpen()) {
       const name = waiting.shift();
-      await request(`/v1/${kind}/${encodeURIComponent(name)}/${verb}${query}`, body).catch((error) => failures.push([`${name}: `, errorText(error)]));
+      await request(`v1/${kind}/${encodeURIComponent(name)}/${verb}${query}`, body).catch((error) => failures.push([`${name}: `, errorText(error)]));
       onProgress(waiting.length);
     }
   };

@@ -21,7 +21,7 @@ let labels = [];
 /** The availability of the map's groups: the label and period that it is for, and the response for each group. */
 let groups = null;
 
-const pathFor = (selected) => `/v1/availability?label=${encodeURIComponent(selected.map((label) => label.replaceAll(",", "\\,")).join(","))}&since=${period()}`;
+const pathFor = (selected) => `v1/availability?label=${encodeURIComponent(selected.map((label) => label.replaceAll(",", "\\,")).join(","))}&since=${period()}`;
 
 /** Returns the flags for the records that `flows` have lost or may have lost. */
 function lossFlags(flows) {

@@ -17,7 +17,7 @@ let loaded = null;
 let isLoading = false;
 
 const isOpen = () => address().get("page") === "catalogs";
-const catalogPath = (name) => `/v1/catalogs/${encodeURIComponent(name)}`;
+const catalogPath = (name) => `v1/catalogs/${encodeURIComponent(name)}`;
 
 /** Shows the catalog page instead of the flows if the URL asks for it, and refreshes the page's data. */
 export function showCatalogs() {
@@ -32,7 +32,7 @@ async function load() {
   isLoading = true;
   const wanted = address().get("catalog");
   try {
-    const { catalogs } = await request("/v1/catalogs");
+    const { catalogs } = await request("v1/catalogs");
     const name = wanted ?? catalogProblems()[0]?.catalog ?? catalogs[0]?.name;
     const line = catalogs.find((catalog) => catalog.name === name);
     const [selected, past] = await Promise.all([line && request(catalogPath(name)), line?.version != null && loadHistory(name)]);

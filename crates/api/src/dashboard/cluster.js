@@ -56,7 +56,7 @@ let nextFullReadAt = 0;
 async function readFlows() {
   const startedAt = performance.now();
   const since = mark && startedAt < nextFullReadAt ? `&since=${encodeURIComponent(mark)}` : "";
-  let page = await request(`/v1/flows?limit=${PAGE_SIZE}${since}`);
+  let page = await request(`v1/flows?limit=${PAGE_SIZE}${since}`);
   const { gone } = page; // Present only if the response lists changes rather than all flows.
   const flowsById = gone ? cluster.flowsById : new Map();
   gone?.forEach((id) => flowsById.delete(id));
@@ -64,7 +64,7 @@ async function readFlows() {
   for (;;) {
     for (const flow of page.flows) flowsById.set(flow.id, { ...flow, searchText: searchText(flow) });
     if (!page.next) break;
-    page = await request(`/v1/flows?limit=${PAGE_SIZE}&cursor=${encodeURIComponent(page.next)}`);
+    page = await request(`v1/flows?limit=${PAGE_SIZE}&cursor=${encodeURIComponent(page.next)}`);
   }
   mark = next;
   if (!gone) nextFullReadAt = performance.now() + Math.max(MIN_FULL_READ_INTERVAL, flowsById.size, FULL_READ_FACTOR * (performance.now() - startedAt));
@@ -100,7 +100,7 @@ async function read() {
   [due, isReading, needsAnotherRead] = [Infinity, true, false];
   const startedAt = performance.now();
   try {
-    const [{ nodes, dead = [] }, status] = await Promise.all([request("/v1/nodes"), request("/v1/cluster"), readFlows()]);
+    const [{ nodes, dead = [] }, status] = await Promise.all([request("v1/nodes"), request("v1/cluster"), readFlows()]);
     for (const { name, labels, backlog } of dead) {
       if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, backlog, state: "gone", flows: 0, weight: 0 });
     }

@@ -21,7 +21,7 @@ let listed = FIRST_GAPS;
 export function followGaps(flow) {
   // A gap begins or ends when the flow stops or starts running, and a restart changes the fencing token.
   const version = flow?.state === "running" && `${flow.condition} ${flow.token}`;
-  query.follow(flow && `/v1/flows/${encodeURIComponent(flow.id)}/gaps?since=${period()}`, version);
+  query.follow(flow && `v1/flows/${encodeURIComponent(flow.id)}/gaps?since=${period()}`, version);
   if (!query.result) listed = FIRST_GAPS;
 }
 

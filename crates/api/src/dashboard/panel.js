@@ -39,7 +39,7 @@ export function showPanel(flow, node) {
 
 /** Fetches a flow's details, and shows them if its panel is still open. */
 export async function readOpenFlow(id) {
-  const read = await request(`/v1/flows/${encodeURIComponent(id)}`).catch((error) => ({ id, error }));
+  const read = await request(`v1/flows/${encodeURIComponent(id)}`).catch((error) => ({ id, error }));
   if (byId("panel").hidden || new URLSearchParams(location.hash.slice(1)).get("flow") !== id) return;
   open = read;
   noteRate(read);

@@ -20,7 +20,7 @@ const MAX_PROGRESS_INTERVAL = 8000;
 let list = null;
 
 const isReplaying = ({ replay }) => replay != null && !replay.hasEnded;
-const flowPath = (id) => `/v1/flows/${encodeURIComponent(id)}`;
+const flowPath = (id) => `v1/flows/${encodeURIComponent(id)}`;
 
 /** Returns the section with the rejected records of the flow `id`. */
 export const rejectedRecords = (id) => element("section", { id: "rejected" }, content(list?.id === id ? list : null));

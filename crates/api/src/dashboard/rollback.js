@@ -13,7 +13,7 @@ export const rollbackButton = (version, label) => element("button", { "data-cata
 async function preview(name, to, place) {
   show(place, element("p.muted", "Checking what the rollback would change …"));
   try {
-    const result = await request(`/v1/catalogs/${encodeURIComponent(name)}/rollback`, { to, dry_run: true });
+    const result = await request(`v1/catalogs/${encodeURIComponent(name)}/rollback`, { to, dry_run: true });
     show(place, result.diff ? dryRun(result) : element("p.box.running", `The catalog already has the document of version ${to}.`));
     return result.diff != null;
   } catch (error) {

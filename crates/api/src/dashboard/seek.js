@@ -18,7 +18,7 @@ async function preview(path, field, place) {
 }
 
 function confirmSeek({ id, position, desired }) {
-  const path = `/v1/flows/${encodeURIComponent(id)}/seek`;
+  const path = `v1/flows/${encodeURIComponent(id)}/seek`;
   const field = element("input.id", { id: "position", required: true, autocomplete: "off", spellcheck: "false" });
   const place = element("div", { id: "preview", role: "status" });
   let timer;

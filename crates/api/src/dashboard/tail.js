@@ -52,7 +52,7 @@ function render() {
 }
 
 async function read(stream) {
-  const path = `/v1/flows/${encodeURIComponent(stream.id)}/tail${stream.isRaw ? "?raw=true" : ""}`;
+  const path = `v1/flows/${encodeURIComponent(stream.id)}/tail${stream.isRaw ? "?raw=true" : ""}`;
   const response = await fetch(path, { method: "POST", signal: stream.controller.signal });
   if (!response.ok) {
     stream.error = await apiError(response);
