@@ -1,5 +1,5 @@
-// The list of problems: one card per problem of a catalog, and then one per reason, with its flows, duration and remedy.
-// Reasons that need attention come first. The search selects the flows whose problems are listed.
+// The list of problems: one card per problem of a catalog, and one per reason, with its flows, duration and remedy.
+// The most severe problems come first. The search selects the flows whose problems are listed.
 
 import { address, catalogLink, flowLinks, labelLink, searchLink, withParams } from "./address.js";
 import { catalogProblems, cluster, conditionRank, otherDataProblems } from "./cluster.js";
@@ -31,7 +31,9 @@ export function showProblems() {
   groups.sort((some, others) => conditionRank(some[0]) - conditionRank(others[0]) || others.length - some.length);
   const isFound = ({ catalog }) => search.matches({ searchText: ` catalog=${catalog} `.toLowerCase() }) || cluster.flows.some((flow) => flow.catalog === catalog && search.matches(flow));
   const { true: ofCatalogs = [], false: hiddenOfCatalogs = [] } = Object.groupBy(catalogProblems(), isFound);
-  const cards = [...ofCatalogs.map(catalogCard), ...groups.map(card)];
+  // The sort is stable, so a catalog's problem precedes the flows' problems of the same severity.
+  const ranked = [...ofCatalogs.map((it) => [catalogCondition(it), catalogCard(it)]), ...groups.map((it) => [it[0].condition, card(it)])];
+  const cards = ranked.sort(([one], [other]) => CONDITIONS.indexOf(one) - CONDITIONS.indexOf(other)).map(([, it]) => it);
   const none = search.isActive ? "No flow that matches the search has a problem." : "No flow has a problem.";
   show(
     byId("problems"),
