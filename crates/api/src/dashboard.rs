@@ -27,6 +27,7 @@ const FILES: &[(&str, &str)] = files! {
     "dashboard.css" "main.js" "actions.js" "address.js" "cluster.js" "dom.js" "events.js" "headline.js" "list.js" "map.js"
     "catalogs.js" "panel.js" "problems.js" "search.js" "format.js" "rate.js" "tail.js"
     "availability.js" "gaps.js" "query.js" "rejected.js" "seek.js" "diff.js" "history.js" "rollback.js" "rollout.js"
+    "usage.js"
 };
 
 /// Returns the routes for `/` and the dashboard's files.

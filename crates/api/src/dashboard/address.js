@@ -1,6 +1,7 @@
 // The view is stored in the URL fragment, so that it can be shared as a link. The parameters are `q` (the search), `by`
 // (how the map is grouped), `colour`, `sort`, `period` (of gaps and availability), and the `flow` or `node` whose panel
-// is open. `page=catalogs` selects the catalog page, and `catalog` the catalog that it shows.
+// is open. `page=catalogs` selects the catalog page, and `catalog` the catalog that it shows. `page=usage` selects
+// the usage page, which has `month` and `per`.
 
 import { element } from "./dom.js";
 import { number } from "./format.js";

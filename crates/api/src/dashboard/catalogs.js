@@ -23,7 +23,6 @@ const catalogPath = (name) => `v1/catalogs/${encodeURIComponent(name)}`;
 export function showCatalogs() {
   document.body.classList.toggle("catalogs", isOpen());
   byId("catalogs").hidden = !isOpen();
-  for (const link of byId("pages").children) link.setAttribute("aria-current", (link.hash === "#page=catalogs") === isOpen() ? "page" : "false");
   if (isOpen()) load();
 }
 

@@ -45,7 +45,8 @@ export function rate(value) {
 
 export function bytes(value) {
   if (value < 1e3) return `${Math.round(value)} B`;
-  return value < 1e6 ? `${(value / 1e3).toFixed(1)} kB` : `${(value / 1e6).toFixed(1)} MB`;
+  const [size, unit] = [[1e12, "TB"], [1e9, "GB"], [1e6, "MB"], [1e3, "kB"]].find(([size]) => value >= size);
+  return `${(value / size).toFixed(1)} ${unit}`;
 }
 
 export function duration(milliseconds) {

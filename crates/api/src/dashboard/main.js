@@ -18,6 +18,7 @@ import { watchRejected } from "./rejected.js";
 import { search, searchFor } from "./search.js";
 import { watchSeek } from "./seek.js";
 import { watchTail } from "./tail.js";
+import { showUsage, watchUsage } from "./usage.js";
 
 function render() {
   const params = address();
@@ -31,7 +32,10 @@ function render() {
   const by = params.get("by") ?? "node";
   const colour = COLOURS[params.get("colour")] ? params.get("colour") : "state";
   showHeadline(summary);
+  const page = ["catalogs", "usage"].includes(params.get("page")) ? `#page=${params.get("page")}` : "";
+  for (const link of byId("pages").children) link.setAttribute("aria-current", link.hash === page ? "page" : "false");
   showCatalogs();
+  showUsage();
   showProblems();
   showAvailability(params.get("page") ? "" : query);
   showMapTools(summary, by, colour);
@@ -87,6 +91,7 @@ watchTail();
 watchGaps();
 watchRejected();
 watchSeek();
+watchUsage();
 watchAvailability(render);
 setInterval(showFreshness, 1000);
 startPolling(() => {
