@@ -90,7 +90,7 @@ function drainEffects(name) {
 export function actionButton(verb, flows) {
   const { label, appliesTo } = FLOW_ACTIONS[verb] ?? NODE_ACTIONS[verb];
   const applicable = flows?.filter(appliesTo).length;
-  return applicable !== 0 && element("button", { "data-action": verb, "data-found": flows != null }, `${label}${flows ? ` ${number(applicable)}` : ""} …`);
+  return applicable !== 0 && !cluster.isLabelled && element("button", { "data-action": verb, "data-found": flows != null }, `${label}${flows ? ` ${number(applicable)}` : ""} …`);
 }
 
 /** Makes every action button open a confirmation dialog. */

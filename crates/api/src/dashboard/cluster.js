@@ -11,6 +11,8 @@ export const cluster = {
   nodes: [],
   /** The response of `/v1/cluster`. */
   status: null,
+  /** Whether the API token has labels. Such a token can read its own flows, and nothing about nodes or catalogs. */
+  isLabelled: false,
   /** The time of the last successful poll, and the time after which its data counts as stale. */
   readAt: 0,
   freshUntil: 0,
@@ -88,6 +90,18 @@ function searchText(flow) {
   return ` ${[flow.id, ...facts, ...labels].join(" ")} `.toLowerCase();
 }
 
+async function readNodesAndStatus() {
+  if (!cluster.isLabelled) {
+    try {
+      return await Promise.all([request("v1/nodes"), request("v1/cluster")]);
+    } catch (error) {
+      if (error.code !== "labelled_token") throw error;
+      cluster.isLabelled = true;
+    }
+  }
+  return [{ nodes: [] }, { quorum: true, complaints: [] }];
+}
+
 let onRead = () => {};
 let timer;
 let due = Infinity;
@@ -100,7 +114,7 @@ async function read() {
   [due, isReading, needsAnotherRead] = [Infinity, true, false];
   const startedAt = performance.now();
   try {
-    const [{ nodes, dead = [] }, status] = await Promise.all([request("v1/nodes"), request("v1/cluster"), readFlows()]);
+    const [[{ nodes, dead = [] }, status]] = await Promise.all([readNodesAndStatus(), readFlows()]);
     for (const { name, labels, backlog } of dead) {
       if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, backlog, state: "gone", flows: 0, weight: 0 });
     }

@@ -36,8 +36,8 @@ let isDrawing = false;
  */
 export function listen() {
   if (document.hidden || !cluster.status || (stream && stream.readyState !== EventSource.CLOSED)) return;
-  const after = lastId ?? `${cluster.status.answered_by}:0`;
-  stream = new EventSource(`v1/events?after=${encodeURIComponent(after)}`);
+  const after = lastId ?? (cluster.isLabelled ? null : `${cluster.status.answered_by}:0`);
+  stream = new EventSource(`v1/events?${after ? `after=${encodeURIComponent(after)}` : "since=1h"}`);
   for (const kind of KINDS) stream.addEventListener(kind, (message) => onEvent(JSON.parse(message.data)));
   // An automatic reconnect would request the same events again, so close the stream. The next poll opens a new one.
   stream.onerror = ({ target }) => target.close();

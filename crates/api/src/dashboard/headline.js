@@ -15,8 +15,8 @@ export function showHeadline(summary) {
   const worst = summary.find(({ condition }) => ["needs_you", "retrying", "starting", "stopping"].includes(condition));
   const { condition, sentence, catalogProblem, isAboutFlows } = mainMessage(worst);
   const live = cluster.nodes.filter((node) => node.state === "live").length;
-  const facts = [...throughput(cluster.flows), `${live} of ${cluster.nodes.length} nodes live`];
-  const details = cluster.flows.length ? (summary.length > 1 || !isAboutFlows) && summaryText(summary) : isAboutFlows && "Write a flow document, then run: tenure apply -f feeds.yaml";
+  const facts = [...throughput(cluster.flows), !cluster.isLabelled && `${live} of ${cluster.nodes.length} nodes live`].filter(Boolean);
+  const details = cluster.flows.length ? (summary.length > 1 || !isAboutFlows) && summaryText(summary) : isAboutFlows && !cluster.isLabelled && "Write a flow document, then run: tenure apply -f feeds.yaml";
   const others = catalogProblems().filter((problem) => problem !== catalogProblem).slice(0, MAX_CATALOG_PROBLEMS);
   document.body.classList.toggle("no-quorum", !quorum);
   show(
@@ -72,12 +72,12 @@ export function showFreshness() {
   document.body.classList.toggle("stale", isStale);
   if (!cluster.readAt) return show(byId("freshness"), cluster.error && element("span.bad", `Cannot load the cluster state: ${cluster.error}`));
   const { answered_by: server } = cluster.status;
-  if (!isStale) return show(byId("freshness"), element("span.live", "Live", element("small", ` from ${server}`)));
+  if (!isStale) return show(byId("freshness"), element("span.live", "Live", server && element("small", ` from ${server}`)));
   const others = cluster.nodes.filter((node) => node.api && node.name !== server && node.state === "live").slice(0, 3);
   const links = others.map((node) => element("a", { href: `${location.protocol}//${node.api}/` }, node.name));
   show(
     byId("freshness"),
-    element("span.bad", `${server} has not responded since ${clock(cluster.readAt)}. `),
+    element("span.bad", `${server ?? "The server"} has not responded since ${clock(cluster.readAt)}. `),
     links.length > 0 && ["Try another node: ", links.map((link) => [link, " "])],
   );
 }

@@ -18,17 +18,22 @@ export const COLOURS = {
   rate: (flow) => level(RATES, flow.records_per_second),
 };
 
-/** Shows the legend and the controls for grouping and colouring the map. */
-export function showMapTools(summary, by, colour) {
+/** Returns what the map can be grouped by: the node, and the labels that most flows have. */
+export function groupings() {
   const uses = new Map();
   for (const flow of cluster.flows) for (const label of Object.keys(flow.labels)) uses.set(label, (uses.get(label) ?? 0) + 1);
   const commonLabels = [...uses].filter(([, times]) => times > cluster.flows.length / 2).map(([label]) => label).slice(0, 4);
+  return cluster.isLabelled ? commonLabels : ["node", ...commonLabels];
+}
+
+/** Shows the legend and the controls for grouping and colouring the map. */
+export function showMapTools(summary, by, colour) {
   const choice = (text, part, options) =>
     element("label", text, " ", element("select", { "data-part": part }, options.map((option) => element("option", option))));
   show(
     byId("tools"),
     element("ul.legend", colour === "state" ? stateLegend(summary) : scaleLegend(colour === "rate" ? RATES : AGES)),
-    choice("Group", "by", ["node", ...commonLabels]),
+    choice("Group", "by", groupings()),
     choice("Colour", "colour", Object.keys(COLOURS)),
     groupAvailabilityTool(by),
   );

@@ -69,7 +69,7 @@ function flowDetails(flow) {
       "dl",
       fact("Last record", age(flow.last_record_age_ms)),
       rates && fact("Rate", throughput([flow]).join(", ")),
-      rates && fact("Stored", `${number(rates.settled)} on this node`, rates.rejected > 0 && `, ${number(rates.rejected)} rejected`, rates.repeated > 0 && `, ${number(rates.repeated)} repeated`),
+      rates && fact("Stored", `${number(rates.settled)} ${cluster.isLabelled ? "since the last start" : "on this node"}`, rates.rejected > 0 && `, ${number(rates.rejected)} rejected`, rates.repeated > 0 && `, ${number(rates.repeated)} repeated`),
       flow.position != null && fact("Position", element("span.id.position", flow.position)),
       flow.lag != null && fact("Lag", count(flow.lag, "message")),
       backlogFacts(flow.backlog),
@@ -84,15 +84,19 @@ function flowDetails(flow) {
     ),
     element("div", rateChart(flow.id)),
     gapSection(),
-    liveRecords(flow.id),
-    rejectedRecords(flow.id),
-    flowHistory(flow),
-    element("h3", "Placement history"),
-    element("ol.past", [...flow.past].reverse().map((assignment, index) => assignmentItem(assignment, index === 0 && flow.node === assignment.node))),
-    latestEvents(flow.id),
-    element("details", element("summary", "Document"), element("pre", JSON.stringify(flow.spec, null, 2))),
+    cluster.isLabelled ? latestEvents(flow.id) : operatorSections(flow),
   ];
 }
+
+const operatorSections = (flow) => [
+  liveRecords(flow.id),
+  rejectedRecords(flow.id),
+  flowHistory(flow),
+  element("h3", "Placement history"),
+  element("ol.past", [...flow.past].reverse().map((assignment, index) => assignmentItem(assignment, index === 0 && flow.node === assignment.node))),
+  latestEvents(flow.id),
+  element("details", element("summary", "Document"), element("pre", JSON.stringify(flow.spec, null, 2))),
+];
 
 const reasonBox = (reason, condition) =>
   element(`div.box.${condition}`, element("b", reason.title), element("p.detail", reason.detail), element("p.remedy", withCode(reason.remedy)));

@@ -28,6 +28,7 @@ export const rolloutSection = (catalog, rollbackTo) =>
     !catalog.removing && versionBox(catalog, rollbackTo),
     failedWaves(catalog).map((wave) => failedWave(wave, catalog.rollout != null)),
     catalog.pending_wave && pendingWave(catalog.pending_wave),
+    catalog.harmed_flows && harmedFlows(catalog.harmed_flows),
   );
 
 function versionBox(catalog, rollbackTo) {
@@ -77,6 +78,16 @@ const failedWave = (wave, canRollBack) =>
     element("p.flows", "Affected: ", flowLinks(wave)),
     element("p.remedy", `${changesOf(wave)} are held back. Open a flow to find the cause, then ${canRollBack ? "fix the template or roll back" : "fix the template or the rows"}.`),
     button("changes", "Continue anyway …", wave.digest),
+  );
+
+const harmedFlows = (harmed) =>
+  element(
+    "div.box.notable",
+    { "data-key": "harmed" },
+    element("b", `${count(harmed.count, "flow has", "flows have")} not recovered from this version`),
+    harmed.harms && harmList(harmed.harms, harmed.count),
+    element("p.flows", "Affected: ", flowLinks(harmed)),
+    element("p.remedy", "They were too few to stop the rollout. Open a flow to find the cause."),
   );
 
 /** Identifies the kinds of harm that an approval of the wave with this digest would accept. */
