@@ -13,7 +13,7 @@ const MAX_FIELDS: usize = 32;
 
 /// The paths of changed fields, such as `source.tcp.address` or `params.key`. An empty set means all fields, because
 /// release 0.2.0 did not record which fields had changed.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ChangedFields(BTreeSet<String>);
 

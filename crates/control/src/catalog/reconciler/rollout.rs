@@ -5,7 +5,11 @@
 //! blocks changes to the fields that it changed. The block ends when its flows store their records again, its flows are
 //! removed, or an operator approves the wave.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tenure_document::{
     flow::{Document, guarantees::guarantees},
@@ -127,10 +131,13 @@ impl Reader {
             !is_held && self.keeps(case, id) && (case.known.activity)(id) == Activity::Steady
         }));
         // Busy feeds go first, because they show soonest what the change does. Quiet feeds cannot show it at all.
-        waiting.sort_by_cached_key(|(id, _)| {
+        // Among them, each set of changed fields takes its turn, so that a change of only a few flows is tested early.
+        let mut turns = BTreeMap::new();
+        waiting.sort_by_cached_key(|(id, fields)| {
             let interval =
                 (case.known.output)(id).and_then(|it| it.interval(&case.known.state.flows[*id].value.document));
-            interval.map_or(Duration::MAX, |interval| interval.max(FAST_FEED_INTERVAL))
+            let interval = interval.map_or(Duration::MAX, |interval| interval.max(FAST_FEED_INTERVAL));
+            (interval, *turns.entry((interval, *fields)).and_modify(|turn| *turn += 1).or_insert(0_usize))
         });
         let continued = passed.map(|last| {
             let size = waves::size_after(last, case.catalog.modified);
