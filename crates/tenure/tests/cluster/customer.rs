@@ -1,5 +1,10 @@
 //! Tests of the commands that act on all flows of one customer, and of `flow restart --from-start`.
 
+mod max_rate;
+mod notify;
+mod tokens;
+mod usage;
+
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 

@@ -1,5 +1,6 @@
 //! Tests the dashboard in a real browser against a real cluster.
 
+mod customers;
 mod gaps;
 mod protected;
 mod repairs;

@@ -11,6 +11,7 @@ pub(crate) mod latest;
 pub(crate) mod lost_tables;
 pub(crate) mod sinks;
 pub(crate) mod tables;
+pub(crate) mod usage;
 pub(crate) mod values;
 
 use std::{

@@ -115,3 +115,33 @@ async fn a_dry_run_of_a_catalog_finds_a_missing_column_in_a_database_that_only_a
     assert!(bed.postgres.psql(&bed.url, "SELECT price FROM trades").is_err(), "a dry run must not add the column");
     assert_eq!(person::json_of(bed, "catalog show customers")["version"], 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn catalog_check_fails_until_the_role_has_the_privileges_from_the_printed_sql() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(2)).await;
+    let sql = |bed: &Bed, text: &str| bed.postgres.sql(&bed.url, text);
+    sql(
+        bed,
+        "CREATE ROLE \"feed writer\" LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC; CREATE TABLE trades (feed text, seq bigint)",
+    );
+    let mut catalog = customers(bed, json!({ "file": { "path": write(bed, "rows.json", json!(rows(bed, 2))) } }));
+    let sink = &mut catalog["flow"]["sink"]["postgres"];
+    (sink["url"], sink["commits"]) =
+        (json!({ "value": bed.url.replace("//postgres@", "//feed%20writer@") }), json!("packed"));
+    write(bed, "customers.json", &catalog);
+    says(bed, "catalog check customers.json", 1, "tenure schema sink postgres --role ");
+
+    let script = person::command(bed, 0, "schema sink postgres --role").arg("feed writer").output().expect("it runs");
+    for _ in 0..2 {
+        bed.database().await.batch_execute(&String::from_utf8_lossy(&script.stdout)).await.expect("the script runs");
+    }
+    says(bed, "catalog check customers.json", 1, "lacks INSERT");
+    sql(bed, "GRANT INSERT ON trades TO \"feed writer\"");
+    says(bed, "catalog check customers.json", 0, "");
+
+    says(bed, "apply -f customers.json", 0, "");
+    until("both flows store rows", TIMEOUT, async || sql(bed, "SELECT count(DISTINCT feed) FROM trades") == "2").await;
+    assert!(person::json_of(bed, "usage --since 1d")["records"].as_u64() > Some(0));
+    assert_eq!(sql(bed, "SELECT count(*) > 0 FROM tenure_packed_writers"), "t");
+    says(bed, "flow history c.1", 0, "");
+}

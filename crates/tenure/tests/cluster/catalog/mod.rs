@@ -4,6 +4,7 @@ mod bad_templates;
 mod dry_run;
 mod dynamodb;
 mod fleet;
+mod guarantees;
 mod history;
 mod holds;
 #[cfg(feature = "mongodb")]
@@ -17,3 +18,4 @@ mod rollout_control;
 mod secrets;
 mod sources;
 mod split;
+mod trial;

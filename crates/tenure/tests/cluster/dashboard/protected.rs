@@ -20,6 +20,11 @@ pub(super) struct ProtectedNode {
 
 impl ProtectedNode {
     pub(super) async fn start() -> ProtectedNode {
+        ProtectedNode::start_with("").await
+    }
+
+    /// Passes further `options` to `tenure token`.
+    pub(super) async fn start_with(options: &str) -> ProtectedNode {
         let mut host = Node::start().await;
         host.plan.env.push(("TENURE_SECRET".to_owned(), "0123456789abcdef0123456789abcdef".to_owned()));
         let [api, peer, proxy] = [(); 3].map(|()| free_address());
@@ -36,7 +41,7 @@ impl ProtectedNode {
         let wait = format!("cluster wait --server {server}");
         host.until("the node is ready", async || host.cli(&wait).0 == 0).await;
 
-        let token = host.cli("token viewer --read-only").1;
+        let token = host.cli(&format!("token viewer --read-only {options}")).1;
         let token = token.lines().find(|line| line.starts_with("tenure1.")).expect("a token");
         let viewer = NodePlan { env: vec![("TENURE_TOKEN".to_owned(), token.to_owned())], ..protected };
         let arguments = ["proxy", "--listen", &proxy.to_string(), "--server", &server].map(OsString::from);

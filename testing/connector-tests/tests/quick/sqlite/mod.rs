@@ -34,6 +34,7 @@ use crate::support::{
 
 crate::fence_contract!(super::File::new());
 crate::archive_contract!(super::File::new());
+crate::usage_contract!(super::File::new());
 crate::lost_tables_contract!(super::File::new());
 crate::value_contract!(super::File::new());
 crate::conflict_contract!(super::File::new());

@@ -59,6 +59,7 @@ mod on_mysql {
 
     crate::fence_contract!(super::Schema::on(&super::MYSQL));
     crate::archive_contract!(super::Schema::on(&super::MYSQL));
+    crate::usage_contract!(super::Schema::on(&super::MYSQL));
     crate::lost_tables_contract!(super::Schema::on(&super::MYSQL));
     crate::value_contract!(super::Schema::on(&super::MYSQL));
     crate::fault_contract!(super::Schema::on(&super::MYSQL), locks);
@@ -73,6 +74,7 @@ mod on_mariadb {
 
     crate::fence_contract!(super::Schema::on(&super::MARIADB));
     crate::archive_contract!(super::Schema::on(&super::MARIADB));
+    crate::usage_contract!(super::Schema::on(&super::MARIADB));
     crate::lost_tables_contract!(super::Schema::on(&super::MARIADB));
     crate::value_contract!(super::Schema::on(&super::MARIADB));
     crate::fault_contract!(super::Schema::on(&super::MARIADB), locks);

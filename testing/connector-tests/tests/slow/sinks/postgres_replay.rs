@@ -18,6 +18,7 @@ use crate::support::{
 };
 
 crate::archive_contract!(super::Db::new());
+crate::usage_contract!(super::Db::new());
 crate::lost_tables_contract!(super::Db::new());
 
 fn flow() -> FlowId {
