@@ -29,7 +29,7 @@ use crate::own_tables::{
 };
 
 /// The page of the manual that has the SQL to create the table and to grant its privileges.
-const MANUAL: &str = "see \"Gap ledger\" in docs/sinks/postgres.md";
+const REMEDY: &str = "run the SQL from `tenure schema sink postgres`";
 
 /// Key of the advisory lock that is held while the table is created. It differs from the key for the other tables, so
 /// that the ledger and the claims never wait for each other.
@@ -192,7 +192,7 @@ fn unusable(shared: &Shared, cause: &str) -> LedgerError {
 }
 
 fn unavailable(shared: &Shared, problem: &str) -> LedgerError {
-    LedgerError::Unavailable(shared.sink_error(&format!("{problem} ({MANUAL})")).detail)
+    LedgerError::Unavailable(shared.sink_error(&format!("{problem} ({REMEDY})")).detail)
 }
 
 /// Parses rows that start with [`column_list`]. Rows without a flow are skipped. Fails if a column has the wrong type,
@@ -216,15 +216,4 @@ fn array<T: ToSql + Send + Sync + 'static>(gaps: &[Gap], of: impl Fn(&Gap) -> T)
 
 fn system_time(time: SinkTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(time.max(0) as u64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_gap_table_definition_in_the_manual_matches_the_code() {
-        let manual = include_str!("../../../../docs/sinks/postgres.md");
-        assert!(manual.contains("\n## Gap ledger\n") && manual.contains(TABLE));
-    }
 }

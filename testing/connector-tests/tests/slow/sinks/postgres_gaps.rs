@@ -199,15 +199,12 @@ async fn the_sql_in_the_manual_lets_a_restricted_role_record_gaps() {
     sink.claim(&second).await.unwrap();
     assert_eq!(write(&sink, &second, 1, rows([1])).await, committed(1, 0));
     let Err(LedgerError::Unavailable(why)) = stored(&sink).await else { panic!("the ledger is available") };
-    assert!(why.contains("no_create may not create it") && why.contains("docs/sinks/postgres.md"), "{why}");
+    assert!(why.contains("no_create may not create it") && why.contains("tenure schema sink postgres"), "{why}");
 
-    let manual = include_str!("../../../../../docs/sinks/postgres.md");
-    let sql = manual.split_once("## Gap ledger").unwrap().1.split("```").nth(1).unwrap().trim_start_matches("sql");
-    let (create, grant) = sql.split_at(sql.find("GRANT").unwrap());
-    owner.sql(create);
+    owner.sql(&tenure_sinks::postgres::schema("postgres"));
     let Err(LedgerError::Unavailable(why)) = stored(&sink).await else { panic!("the ledger is available") };
     assert!(why.contains("no_create lacks privileges"), "{why}");
-    owner.sql(&grant.replace("TO tenure;", "TO no_create;"));
+    owner.sql(&tenure_sinks::postgres::schema("no_create"));
 
     // The ledger writes nothing until it checks the table again, which it does every 30 seconds.
     const RECHECK_TIMEOUT: Duration = Duration::from_secs(120);
