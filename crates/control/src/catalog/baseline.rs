@@ -110,7 +110,8 @@ impl FlowOutput {
 fn batch_period(document: &Document) -> Duration {
     let poll = document.source.get::<HttpSource>().and_then(|http| http.every).map(|every| every.0);
     let file = if let Sink::S3(s3) = &document.sink { s3.period() } else { Duration::ZERO };
-    poll.unwrap_or_default().max(file)
+    let limit = document.supervision.max_rate.map(|rate| rate.time_for(1));
+    [poll, document.sink.linger(), limit].into_iter().flatten().fold(file, Duration::max)
 }
 
 /// Returns the label that a column of the document `old` has in `new`. It differs if only one of them has routes.
