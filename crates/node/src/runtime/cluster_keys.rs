@@ -1,6 +1,10 @@
 //! A node's access to the keys that seal the cluster's secrets. The keys are created when the first secret is sealed.
 
-use std::{convert::identity, sync::Arc, time::Duration};
+use std::{
+    convert::identity,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use tenure_control::{cluster_state::Stored, store_entry::SealingRecord};
@@ -34,6 +38,8 @@ pub struct ClusterKeys {
     store: Arc<dyn Store>,
     wrapping: Box<dyn Fn() -> WrappingKeys + Send + Sync>,
     known: watch::Sender<Option<Arc<Keyring>>>,
+    /// The keys of dry runs while the cluster has none. Nothing that they seal is stored.
+    temporary: OnceLock<Arc<Keyring>>,
     /// The keys that seal rejected records, or the reason why this node cannot decrypt them.
     record_keys: watch::Sender<Option<Result<Arc<Keyring>, String>>>,
     /// Held while reading the keys from the store, so that a thousand flows starting together cause only one read.
@@ -52,6 +58,7 @@ impl ClusterKeys {
             store,
             wrapping: Box::new(wrapping),
             known: watch::Sender::default(),
+            temporary: OnceLock::new(),
             record_keys: watch::Sender::default(),
             read_lock: Mutex::default(),
         })
@@ -86,7 +93,8 @@ impl ClusterKeys {
 
     /// Returns the keys for a dry run. If the cluster has none, returns temporary keys and writes nothing.
     pub(super) async fn for_comparing(&self) -> Result<Keyring, BackendError> {
-        Ok(self.stored().await?.unwrap_or_else(Keyring::random))
+        let temporary = || Keyring::clone(self.temporary.get_or_init(|| Arc::new(Keyring::random())));
+        Ok(self.stored().await?.unwrap_or_else(temporary))
     }
 
     /// Decrypts a keyring with this node's cluster secrets. The keyring comes from an export or from an earlier state
@@ -185,7 +193,7 @@ impl KeySource for ClusterKeys {
     fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
         Box::pin(async move {
             let known = || self.known.borrow().clone().filter(|keyring| keyring.has(key));
-            if let Some(keyring) = known() {
+            if let Some(keyring) = known().or_else(|| self.temporary.get().filter(|it| it.has(key)).cloned()) {
                 return Ok(keyring);
             }
             let _guard = self.world.timeout(STORE_TIMEOUT, self.read_lock.lock()).await.ok_or(STORE_TIMED_OUT)?;
