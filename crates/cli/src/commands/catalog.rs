@@ -59,8 +59,8 @@ pub(super) enum Catalog {
     },
     /// Preview a catalog: a server reads its rows and reports what would change, without changing anything.
     ///
-    /// The command fails if the rows cannot be used, if every row is bad, if a table lacks columns that the flows would not
-    /// add, or if a PostgreSQL role lacks a privilege.
+    /// The command fails if the rows cannot be used, if every row is bad, or if a PostgreSQL role lacks a privilege. On a
+    /// terminal or with `guard: strict`, it also fails if a table lacks columns that the flows would not add.
     Check {
         /// Files or directories with catalog documents, or - for standard input.
         #[arg(required = true, value_name = "FILE")]
@@ -216,7 +216,9 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
             error(&format!("every row of {} is bad; correct the template or the rows", checked.outcome.name));
             is_ok = false;
         }
-        is_ok &= checked.is_ok() && !diff.is_some_and(diff::has_unusable_table);
+        // Scripts for release 0.3.0 run the check before their migration, and expect it to pass.
+        let is_strict = found.document.guard.is_some() || RolloutOptions::default().guard().is_some();
+        is_ok &= checked.is_ok() && !diff.is_some_and(|diff| diff::has_unusable_table(diff, is_strict));
     }
     if is_ok { Ok(()) } else { Err(Failure::Reported(1)) }
 }
