@@ -1,8 +1,7 @@
 //! What a token with labels sees of its own flows. Flows, gaps and events are rebuilt field by field, so a new field of
 //! theirs does not compile until it is handled here.
 //!
-//! Nodes, documents and the store's revisions are left out. So is the detail of most reasons, because an error of a shared
-//! database or node can name another flow or quote its row.
+//! Nodes, documents and the store's revisions are left out, and so is the detail of most reasons.
 
 use tenure_document::flow::reason::Code;
 
@@ -11,21 +10,10 @@ use crate::views::{
     FlowView, GapView, GapsView, ReasonView, UnreadSinkView, UsageView,
 };
 
-/// The reasons whose detail concerns only the flow's own feed.
-const OF_OWN_FEED: [Code; 8] = [
-    Code::SourceUnreachable,
-    Code::SourceClosed,
-    Code::SourceFailed,
-    Code::SourceEnded,
-    Code::Quiet,
-    Code::ColumnEmpty,
-    Code::NumbersSkipped,
-    Code::Lagging,
-];
 const UNREAD: &str = "this information cannot be read; ask the operator of the cluster";
 
 fn is_of_own_feed(code: &str) -> bool {
-    Code::named(code).is_some_and(|code| OF_OWN_FEED.contains(&code))
+    Code::named(code).is_some_and(Code::concerns_only_own_feed)
 }
 
 fn reason(ReasonView { code, detail, title, remedy: _, needs_person }: ReasonView) -> ReasonView {

@@ -298,6 +298,15 @@ codes! {
 }
 
 impl Code {
+    /// True if a customer may read the detail. An error of a shared database or node can name another flow or quote its
+    /// row.
+    pub fn concerns_only_own_feed(self) -> bool {
+        use Code::{ColumnEmpty, Lagging, NumbersSkipped, Quiet, RateLimited};
+        use Code::{SourceClosed, SourceEnded, SourceFailed, SourceUnreachable};
+        matches!(self, SourceUnreachable | SourceClosed | SourceFailed | SourceEnded)
+            || matches!(self, Quiet | ColumnEmpty | NumbersSkipped | Lagging | RateLimited)
+    }
+
     /// The codes of the problems with a flow's data, in the order in which they are listed.
     pub const DATA_PROBLEMS: [Code; 5] =
         [Code::RecordsMissing, Code::RejectedWaiting, Code::ColumnEmpty, Code::NumbersSkipped, Code::Lagging];

@@ -103,7 +103,9 @@ impl Term {
         let labels = {
             let snapshot = server.read_model.snapshot();
             let of_flow = |id| snapshot.records().flows.get(id).map(|flow| flow.value.document.labels.clone());
-            message.flows.iter().map(|id| of_flow(id).unwrap_or_default()).collect()
+            // A flow may belong to another customer by now.
+            let if_selected = |id| of_flow(id).filter(|labels| has_all(labels, &receiver.labels));
+            message.flows.iter().map(|id| if_selected(id).unwrap_or_default()).collect()
         };
         let (name, incident) = (&receiver.name, message.incident);
         let error = match server.world.timeout(SEND_TIMEOUT, (receiver.send)(message.clone(), labels)).await {
@@ -122,19 +124,26 @@ impl Term {
     }
 }
 
+fn has_all(labels: &FlowLabels, wanted: &FlowLabels) -> bool {
+    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+}
+
 async fn problems(server: &ServerBackend, labels: &FlowLabels) -> OpenProblems {
+    // A receiver with labels may belong to a customer.
+    let shown = |reason: Reason| match labels.is_empty() || reason.code.concerns_only_own_feed() {
+        true => reason,
+        false => Reason::new(reason.code, reason.code.about().title),
+    };
     let (mut problems, mut after) = (OpenProblems::new(), None);
     loop {
         after = {
             let (snapshot, mut last) = (server.read_model.snapshot(), None);
             for flow in snapshot.flows(server.world.now(), after.as_ref()).take(MAX_FLOWS_PER_LOCK) {
                 let record = &flow.record.value;
-                if record.desired == Desired::Run
-                    && labels.iter().all(|(key, it)| record.document.labels.get(key) == Some(it))
-                {
+                if record.desired == Desired::Run && has_all(&record.document.labels, labels) {
                     let data = flow.data.map(|data| &data.problems[..]).unwrap_or_default();
                     let topics = IncidentTopic::of_flow(flow.condition, flow.reason.as_ref(), data);
-                    problems.extend(topics.map(|(topic, reason)| ((topic, flow.id.clone()), reason)));
+                    problems.extend(topics.map(|(topic, reason)| ((topic, flow.id.clone()), shown(reason))));
                 }
                 last = Some(flow.id);
             }

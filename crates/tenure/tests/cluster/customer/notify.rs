@@ -83,4 +83,15 @@ async fn a_customers_webhook_gets_only_its_own_flows_and_their_text_stays_text()
     let _upstream = Upstream::start_at(&address, |mut client| client.send("{\"seq\":1}\n").wait());
     let all = messages(&accepted, 2).await;
     assert!(all[1]["status"] == "resolved" && !json!(all).to_string().contains("globex"), "{all:?}");
+
+    // An error of the sink can concern other customers, and so can the labels of a flow that has changed hands.
+    let mut document = flow(json!({ "tcp": { "address": address } }), json!({}), json!({ "seq": "/seq" }));
+    document["labels"] = json!({ "customer": "acme" });
+    document["sink"] = json!({ "postgres": { "url": { "env": "globex_url" }, "table": "t" } });
+    node.apply(&document).await;
+    messages(&accepted, 3).await;
+    document["labels"] = json!({ "customer": "globex" });
+    node.apply(&document).await;
+    let all = messages(&accepted, 4).await;
+    assert!(all[3]["status"] == "resolved" && !json!(all).to_string().contains("globex"), "{all:?}");
 }
