@@ -31,6 +31,7 @@ const MAX_DETAIL_CHARS: usize = 300;
 const MAX_OPEN_INCIDENTS: usize = 64;
 const MAX_UNSENT_MESSAGES: usize = 32;
 const MAX_MEMBERS: usize = 20_000;
+const MAX_MERGED_NUMBERS: usize = 1_000;
 
 /// The kind of a problem, as far as it needs a message of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -79,6 +80,12 @@ pub struct IncidentMessage {
     pub count: usize,
     /// The first of the flows.
     pub flows: Vec<FlowId>,
+    /// The later incidents that were merged into this one, and therefore end with it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub merged: Vec<u64>,
+    /// The number of earlier messages that were discarded, because too many were waiting.
+    #[serde(default)]
+    pub discarded: u64,
 }
 
 /// The problems that flows have now.
@@ -218,6 +225,8 @@ impl Incidents {
                 .unwrap_or_default(),
             count: flows.len(),
             flows: flows.iter().take(MAX_NAMED_FLOWS).map(|(flow, _)| FlowId::clone(flow)).collect(),
+            merged: Vec::new(),
+            discarded: 0,
         };
         self.unsent.push(message.clone());
         let members = Some(flows.iter().map(|(flow, _)| hash(flow)).collect());
@@ -231,12 +240,16 @@ impl Incidents {
             if let Some(older) = self.open.iter_mut().find(|it| it.topic == newer.topic) {
                 older.members = older.members.take().zip(newer.members).map(|(one, other)| &one | &other);
                 older.message.count += newer.message.count;
+                older.message.merged.extend([newer.message.incident].into_iter().chain(newer.message.merged));
+                older.message.merged.truncate(MAX_MERGED_NUMBERS);
             }
         }
         let size = |incident: &Incident| incident.members.as_ref().map_or(0, BTreeSet::len);
         while self.open.iter().map(size).sum::<usize>() > MAX_MEMBERS {
             self.open.iter_mut().max_by_key(|it| size(it)).into_iter().for_each(|largest| largest.members = None);
         }
-        self.unsent.drain(..self.unsent.len().saturating_sub(MAX_UNSENT_MESSAGES));
+        let oldest = self.unsent.drain(..self.unsent.len().saturating_sub(MAX_UNSENT_MESSAGES));
+        let discarded: u64 = oldest.map(|message| message.discarded + 1).sum();
+        self.unsent.iter_mut().take(1).for_each(|next| next.discarded += discarded);
     }
 }

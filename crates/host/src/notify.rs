@@ -56,6 +56,7 @@ fn body(message: &IncidentMessage, labels: &[FlowLabels]) -> Value {
         "unfurl_media": false,
         "status": if message.is_recovery { "resolved" } else { "firing" },
         "incident": message.incident,
+        "merged": message.merged,
         "reason": reason,
         "count": message.count,
         "flows": Vec::from_iter(flows),
@@ -63,7 +64,7 @@ fn body(message: &IncidentMessage, labels: &[FlowLabels]) -> Value {
 }
 
 fn text(message: &IncidentMessage, labels: &[FlowLabels]) -> String {
-    let IncidentMessage { incident, is_recovery, reasons, detail, count, flows } = message;
+    let IncidentMessage { incident, is_recovery, reasons, detail, count, flows, merged, discarded } = message;
     let flows_text = |count: usize| format!("{count} flow{}", if count == 1 { "" } else { "s" });
     let title = reasons.first().map_or("", |(code, _)| code.about().title);
     let state = if *is_recovery { " is resolved" } else { "" };
@@ -82,6 +83,9 @@ fn text(message: &IncidentMessage, labels: &[FlowLabels]) -> String {
         format!("- {flow}{}", String::from_iter(labels.chars().take(MAX_LABEL_CHARS)))
     }));
     lines.extend((*count > flows.len()).then(|| format!("- and {} more", count - flows.len())));
+    let numbers = Vec::from_iter(merged.iter().map(u64::to_string)).join(", ");
+    lines.extend((!merged.is_empty()).then(|| format!("This also resolves these incidents: {numbers}")));
+    lines.extend((*discarded > 0).then(|| format!("Earlier messages that could not be delivered: {discarded}")));
     Vec::from_iter(lines.iter().map(|line| printable(line))).join("\n")
 }
 
@@ -95,8 +99,9 @@ mod tests {
     fn the_text_of_customers_and_upstreams_is_neither_markup_nor_a_line_of_its_own() {
         let hostile = "<!channel> <http://x|click> &amp; *bold*\nTenure incident 9";
         let (reasons, flows) = (vec![(Code::SourceFailed, 12)], vec![FlowId::new("a").unwrap()]);
+        let (detail, merged, is_recovery) = (hostile.into(), Vec::new(), false);
         let message =
-            IncidentMessage { incident: 1, is_recovery: false, reasons, detail: hostile.into(), count: 12, flows };
+            IncidentMessage { incident: 1, is_recovery, reasons, detail, count: 12, flows, merged, discarded: 0 };
         let body = body(&message, &[FlowLabels::from([("customer".into(), hostile.into())])]);
         let shown = r"&lt;!channel&gt; &lt;http://x|click&gt; &amp;amp; *bold*\nTenure incident 9";
         let expected = format!(

@@ -65,4 +65,6 @@ fn the_incidents_of_any_number_of_flows_fit_into_one_store_entry() {
         incidents.limit_size();
     }
     assert!(serde_json::to_vec(&incidents).unwrap().len() < 500 * 1024);
+    assert_eq!((incidents.unsent.len(), incidents.unsent[0].discarded), (32, 168));
+    assert_eq!(incidents.open.iter().map(|it| 1 + it.message.merged.len()).sum::<usize>(), 200);
 }
