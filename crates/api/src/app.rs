@@ -7,6 +7,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family},
 };
 use tenure_node::backend::Backend;
+use tenure_system::keyring::Keyring;
 
 use crate::settings::ApiSettings;
 
@@ -18,6 +19,8 @@ pub(crate) struct App {
     /// Identifies this process in the `mark` field of a flow listing. The mark is a cursor: a client sends it back to
     /// get only later changes. Marks with another process's prefix are ignored.
     pub(crate) mark_prefix: String,
+    /// Encrypts the event IDs for tokens with labels.
+    pub(crate) event_keys: Keyring,
 }
 
 pub(crate) type Shared = Arc<App>;

@@ -3,19 +3,19 @@
 //! No handler knows of such tokens. A route is closed to them unless [`OpenRoute`] lists it. For an open route, this
 //! module narrows the request before the handler runs, and [`views`] rebuilds the response afterwards.
 
+mod events;
 mod views;
 
 use std::collections::BTreeMap;
 
 use axum::{
     Json,
-    body::{Body, Bytes, to_bytes},
+    body::to_bytes,
     extract::{Request, State},
     http::{Method, StatusCode, Uri},
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use futures_util::TryStreamExt as _;
 use reqwest::Url;
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_document::id::FlowId;
@@ -82,6 +82,9 @@ pub(crate) async fn restrict(State(app): State<Shared>, mut request: Request, ne
                 narrowed(request.uri(), &access.labels, is_flow_list).ok_or_else(|| closed(&access))?;
         }
     }
+    if matches!(route, OpenRoute::Events) {
+        events::open_id(&app, &mut request).ok_or_else(|| closed(&access))?;
+    }
     let response = next.run(request).await;
     match route {
         OpenRoute::File => Ok(response),
@@ -92,9 +95,7 @@ pub(crate) async fn restrict(State(app): State<Shared>, mut request: Request, ne
         OpenRoute::Gaps(_) => rebuilt(response, views::gaps).await,
         OpenRoute::Availability => rebuilt(response, views::availability).await,
         OpenRoute::Usage => rebuilt(response, views::usage).await,
-        OpenRoute::Events => {
-            Ok(response.map(|body| Body::from_stream(body.into_data_stream().map_ok(|it| event(&it)))))
-        }
+        OpenRoute::Events => Ok(events::rebuilt(app, response)),
     }
 }
 
@@ -125,18 +126,6 @@ async fn rebuilt<V: Serialize + DeserializeOwned>(response: Response, narrow: fn
     let body = to_bytes(response.into_body(), usize::MAX).await.map_err(|_| unavailable())?;
     let view = serde_json::from_slice(&body).map_err(|_| unavailable())?;
     Ok(([("cache-control", "no-store")], Json(narrow(view))).into_response())
-}
-
-/// Rebuilds one frame of the event stream.
-fn event(frame: &[u8]) -> Bytes {
-    let line = |line: &str| match line.strip_prefix("data:") {
-        Some(data) => {
-            let narrowed = serde_json::from_str(data).map(views::event).and_then(|it| serde_json::to_string(&it));
-            format!("data: {}\n", narrowed.unwrap_or_default())
-        }
-        None => line.to_owned(),
-    };
-    String::from_utf8_lossy(frame).split_inclusive('\n').map(line).collect::<String>().into()
 }
 
 fn unavailable() -> Problem {

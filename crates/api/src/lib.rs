@@ -76,6 +76,7 @@ use readiness::NodeHealth;
 use relay::Relay;
 pub use settings::ApiSettings;
 use tenure_node::backend::Backend;
+use tenure_system::keyring::Keyring;
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
@@ -138,7 +139,8 @@ pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
     let (loopback_only, access_settings) = (settings.loopback_only, settings.clone());
     let mark_prefix = format!("{}:{:08x}:", backend.me(), getrandom::u32().unwrap_or_default());
     let data = data_routes::public(Arc::clone(&backend), &settings).merge(data_routes::between_nodes(&settings));
-    let app = Arc::new(App { backend, settings, request_counters: RequestCounters::default(), mark_prefix });
+    let (request_counters, event_keys) = (RequestCounters::default(), Keyring::random());
+    let app = Arc::new(App { backend, settings, request_counters, mark_prefix, event_keys });
     let (router, _) = documented().split_for_parts();
     router
         .merge(dashboard::router())

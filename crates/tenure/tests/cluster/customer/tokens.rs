@@ -110,5 +110,13 @@ async fn no_route_shows_a_customer_anything_about_another_customer() {
     assert_eq!(flows["flows"].as_array().map(Vec::len), Some(1), "{flows}");
     assert_eq!((&usage["records"], &usage["unread"]), (&usage["flows"][0]["records"], &json!([])), "{usage}");
     figure(read("/v1/availability").await);
+    let ids = async |query: &str| {
+        let (_, stream) = send(bed, 1, token, Method::GET, &format!("/v1/events?follow=false&{query}")).await;
+        assert!(!stream.contains(&format!("{}:", bed.fleet.name(0))), "an ID counts all events: {stream}");
+        Vec::from_iter(stream.lines().filter_map(|line| line.strip_prefix("id: ")).map(str::to_owned))
+    };
+    let all = ids("since=1h").await;
+    assert!(all.len() > 2 && ids(&format!("after={}", all[1])).await.len() >= all.len() - 2, "{all:?}");
+    assert_eq!(ids(&format!("after={}:0", bed.fleet.name(0))).await.len(), 1, "only `events.lost`");
     assert_eq!(send(bed, 0, token, Method::GET, "/metrics").await.0, 403);
 }
