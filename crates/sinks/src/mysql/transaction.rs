@@ -120,6 +120,11 @@ impl Transaction<'_> {
             Ok(_) => Ok(()),
             Err((0, error)) if statements.len() > 1 && error.code != 0 && error.class != ErrorClass::Unavailable => {
                 pool.usage.set_available(error.is_transient());
+                if error.code == NO_SUCH_TABLE {
+                    // The open transaction holds a lock on the table's name.
+                    let _rolled_back_later = self.session.run(&["ROLLBACK".to_owned()]).await;
+                    let _retried_later = usage::check(pool).await;
+                }
                 Err(Abort::Statement(
                     None,
                     SqlError::unavailable(format!("cannot write to tenure_usage: {}", error.message)),

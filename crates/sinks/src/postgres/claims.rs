@@ -449,6 +449,10 @@ async fn check_tables(shared: &Shared, session: &Session) -> Result<(), Reason> 
     if let Some(error) = super::usage::check(shared, session).await.err().filter(super::usage::is_transient) {
         return Err(unreachable(&shared.address, &error));
     }
+    if !shared.usage.is_available() {
+        let remedy = "run the SQL from `tenure schema sink postgres`";
+        tracing::info!(sink = %shared.address, "usage is not counted, because the role may not use tenure_usage; {remedy}");
+    }
     match shared.packing.recover(session, shared.world.now()).await {
         Ok(true) => Ok(()),
         Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {

@@ -27,6 +27,16 @@ const SELECT_MISSING: &str = "SELECT at, class IS NULL, current_user::text FROM 
 const OWN_PRIVILEGES: [(&str, &str); 4] =
     [(fence::TABLE, "SELECT"), (fence::TABLE, "INSERT"), (fence::TABLE, "UPDATE"), ("tenure_rejected", "INSERT")];
 
+/// Statement that adds the columns of release 0.4.0. It locks the table only if one of them is missing.
+const ADD_DETAILS: &str = "DO $tenure$ BEGIN
+    IF (SELECT count(*) < 3 FROM pg_attribute
+         WHERE attrelid = 'tenure_rejected'::regclass AND attname IN ('stage', 'original', 'context')) THEN
+        ALTER TABLE tenure_rejected ADD COLUMN IF NOT EXISTS stage text, ADD COLUMN IF NOT EXISTS original bytea,
+            ADD COLUMN IF NOT EXISTS context text;
+    END IF;
+END $tenure$;
+";
+
 /// Returns an entry for each table that one of `flows` could not write. Each flow must have only one table.
 pub(super) async fn check(shared: &Shared, session: &Session, flows: &[Spec]) -> Result<Vec<TableCheck>, Reason> {
     let mut wanted = Vec::new();
@@ -69,7 +79,9 @@ pub fn schema(role: &str) -> String {
         tenure_packed_writers, tenure_packed_slots, tenure_packed_entries";
     format!(
         "-- Tenure's own tables. Run this in the first schema of the sink's search path. It can be run again.
-BEGIN;{}{}{}{}{}
+BEGIN;
+-- If a backup has locked a table, fail instead of making the flows wait.
+SET LOCAL lock_timeout = '2s';{}{ADD_DETAILS}{}{}{}{}
 {packed}
 GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {role};
 GRANT SELECT ON tenure_flow_progress TO {role};

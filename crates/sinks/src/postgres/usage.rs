@@ -18,13 +18,27 @@ use super::{
 };
 use crate::own_tables::usage::{MALFORMED, SELECT_UNFOLDED, UPKEEP_TIMEOUT, Upkeep, folded, sum, today};
 
-/// Most rows exist for only a few seconds, so they are neither compressed nor moved out of line.
+/// Most rows exist for only a few seconds, so they are neither compressed nor moved out of line. Every role gets the
+/// privileges that it has on the fence table. An existing table is not locked, because every commit writes to it.
 pub(super) const TABLE: &str = r#"
-CREATE TABLE IF NOT EXISTS tenure_usage (
-    id bigint PRIMARY KEY, day text COLLATE "C" NOT NULL, counts text NOT NULL
-) WITH (toast_tuple_target = 8160);
-ALTER TABLE tenure_usage ALTER counts SET STORAGE EXTERNAL;
-COMMENT ON TABLE tenure_usage IS 'The records and bytes that Tenure flows have stored each day. Read it with `tenure usage`.';
+DO $tenure$
+DECLARE
+    given record;
+BEGIN
+    IF to_regclass('tenure_usage') IS NOT NULL THEN RETURN; END IF;
+    CREATE TABLE IF NOT EXISTS tenure_usage (
+        id bigint PRIMARY KEY, day text COLLATE "C" NOT NULL, counts text NOT NULL
+    ) WITH (toast_tuple_target = 8160);
+    ALTER TABLE tenure_usage ALTER counts SET STORAGE EXTERNAL;
+    COMMENT ON TABLE tenure_usage IS 'The records and bytes that Tenure flows have stored each day. Read it with `tenure usage`.';
+    FOR given IN
+        SELECT privilege_type AS privilege, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS grantee
+          FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+         WHERE oid = to_regclass('tenure_flow_fence') AND privilege_type IN ('SELECT', 'INSERT', 'DELETE')
+    LOOP
+        EXECUTE format('GRANT %s ON tenure_usage TO %s', given.privilege, given.grantee);
+    END LOOP;
+END $tenure$;
 "#;
 /// Query for whether the table exists, and whether the role may use or create it.
 const SELECT_ACCESS: &str = "SELECT class IS NOT NULL, coalesce(CASE

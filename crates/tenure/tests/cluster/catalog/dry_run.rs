@@ -137,9 +137,12 @@ async fn catalog_check_fails_until_the_role_has_the_privileges_from_the_printed_
     says(bed, "catalog check customers.json", 1, "tenure schema sink postgres --role ");
 
     let script = person::command(bed, 0, "schema sink postgres --role").arg("feed writer").output().expect("it runs");
-    for _ in 0..2 {
-        bed.database().await.batch_execute(&String::from_utf8_lossy(&script.stdout)).await.expect("the script runs");
-    }
+    let (script, backup) = (String::from_utf8_lossy(&script.stdout), bed.database().await);
+    bed.database().await.batch_execute(&script).await.expect("the script runs");
+    sql(bed, "ALTER TABLE tenure_rejected DROP COLUMN context");
+    backup.batch_execute("BEGIN; SELECT FROM tenure_usage").await.expect("a lock");
+    bed.database().await.batch_execute(&script).await.expect("the script runs again");
+    backup.batch_execute("COMMIT; SELECT context FROM tenure_rejected").await.expect("the column is back");
     says(bed, "catalog check customers.json", 1, "lacks INSERT");
     sql(bed, "GRANT INSERT ON trades TO \"feed writer\"");
     says(bed, "catalog check customers.json", 0, "");
