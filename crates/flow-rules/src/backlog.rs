@@ -22,7 +22,7 @@ pub use self::{
     overlap::{POSITION_SEARCH_TIMEOUT, PositionSearch, skips_repeats},
     pace::ReadPace,
     pause::PauseDetector,
-    room::{BacklogAdmission, BacklogPressure, Growth, WhenFull, has_room, time_until_full},
+    room::{BacklogAdmission, BacklogPressure, Growth, LIMITED_FLOW_WEIGHT, WhenFull, has_room, time_until_full},
     shutdown::{HandoverStep, HandoverWatch},
     status::{BacklogStatus, LOSS_WARNING_PERIOD},
 };

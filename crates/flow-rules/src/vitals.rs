@@ -161,7 +161,9 @@ impl Vitals {
 
     /// Returns the flow's `freshness`, if the silence has lasted at least that long.
     fn missed_freshness(&self) -> Option<Duration> {
-        self.freshness.filter(|expected| self.silent >= *expected)
+        // The feed is not decoded while its records wait for `supervision.max_rate`.
+        let is_limited = || self.warnings.iter().any(|it| it.code == Code::RateLimited);
+        self.freshness.filter(|expected| self.silent >= *expected && !is_limited())
     }
 
     /// Returns true if the flow misses its `freshness` only because `records` do not count.

@@ -102,9 +102,8 @@ impl WatchedBacklog {
             .add(last_error.filter(|it| is_delayed && stage == HolderStage::Starting && it.code.is_of_sink()).cloned());
         problems.annotate(note);
         problems.add(self.status.drop_warning().map(|reason| FlowProblem::counted(reason, self.status.dropped)));
-        problems.add(
-            self.is_far_behind().then(|| Reason::new(Code::SinkSlow, format!("the sink is behind the feed; {note}"))),
-        );
+        let is_slow = self.is_far_behind() && problems.of_kind(Code::RateLimited).is_none();
+        problems.add(is_slow.then(|| Reason::new(Code::SinkSlow, format!("the sink is behind the feed; {note}"))));
     }
 }
 

@@ -31,6 +31,7 @@ impl ChangedFields {
         fields.compare("supervision.freshness", &old.supervision.freshness, &new.supervision.freshness);
         fields.compare("supervision.reconnect", &old.supervision.reconnect, &new.supervision.reconnect);
         fields.compare("supervision.lag", &old.supervision.lag, &new.supervision.lag);
+        fields.compare("supervision.max_rate", &old.supervision.max_rate, &new.supervision.max_rate);
         fields.compare("supervision.on_lease_loss", &old.supervision.on_lease_loss, &new.supervision.on_lease_loss);
         fields.compare("continuity", &old.continuity, &new.continuity);
         fields.compare("backfill", &old.backfill, &new.backfill);

@@ -10,6 +10,9 @@ use tenure_document::{
 /// A backlog may grow to this multiple of the room that is still free. The largest backlog therefore stops growing
 /// first, and leaves room for the others, although nothing that was accepted is ever evicted.
 const MAX_SHARE_OF_FREE_ROOM: u64 = 8;
+/// The backlog of a flow with `supervision.max_rate` counts this many times. It can stay full for ever, so it must leave
+/// most of the room to the other flows.
+pub const LIMITED_FLOW_WEIGHT: u8 = 64;
 /// A sink counts as working for this long after it has committed a batch of the flow, or has begun another.
 const WORKING_SINK_PERIOD: Duration = Duration::from_secs(5);
 /// Minimum time over which growth is measured.
@@ -76,6 +79,8 @@ pub struct BacklogPressure {
     pub is_delayed: bool,
     /// Whether the flow writes files. Its entries then wait for minutes, although its writer is not delayed.
     pub writes_files: bool,
+    /// Whether the flow has `supervision.max_rate`, so that its commits do not show that it will catch up.
+    pub is_limited: bool,
     /// The flow's policy.
     pub when_full: WhenFull,
     /// The time since the flow's last commit.
@@ -90,11 +95,10 @@ impl BacklogPressure {
     /// dropped, because many upstreams wait for a slow reader.
     pub fn admission(self) -> BacklogAdmission {
         let waits_for_spool = self.writes_files && self.has_room;
+        let is_working = [self.since_commit, self.writing_for].into_iter().flatten().any(|it| it < WORKING_SINK_PERIOD);
         if !self.is_delayed && !waits_for_spool || self.has_room && !self.is_memory_full {
             BacklogAdmission::Keep
-        } else if self.has_room
-            || [self.since_commit, self.writing_for].into_iter().flatten().any(|it| it < WORKING_SINK_PERIOD)
-        {
+        } else if self.has_room || is_working && !self.is_limited {
             BacklogAdmission::Pause
         } else {
             match self.when_full {
@@ -147,6 +151,7 @@ mod tests {
             is_memory_full: true,
             is_delayed: true,
             writes_files: false,
+            is_limited: false,
             when_full: WhenFull::Drop,
             since_commit: None,
             writing_for: None,
@@ -159,5 +164,7 @@ mod tests {
         assert_eq!((files(true), files(false)), (BacklogAdmission::Pause, BacklogAdmission::Keep));
         let after = |seconds| BacklogPressure { since_commit: Some(Duration::from_secs(seconds)), ..full }.admission();
         assert_eq!((after(4), after(5)), (BacklogAdmission::Pause, BacklogAdmission::Drop));
+        let limited = BacklogPressure { is_limited: true, since_commit: Some(Duration::ZERO), ..full };
+        assert_eq!(limited.admission(), BacklogAdmission::Drop);
     }
 }

@@ -127,6 +127,7 @@ impl Appender {
             document: ReaderDocument::Complete(spec.clone()),
             ..StretchState::new(Offset::default(), overlap, grant.origin)
         };
+        backlog.flow.lock().is_limited = spec.supervision.max_rate.is_some();
         backlog.flow.lock().insert(Stretch::new(key, state, &backlog.node.0.memory).opened());
         Appender {
             backlog,
@@ -188,10 +189,11 @@ impl Appender {
     fn admission(&self, flow: &FlowBacklog, now: Moment) -> BacklogAdmission {
         let (node, writer) = (&self.backlog.node, flow.writer.as_ref().filter(|_| !flow.has_failed_write));
         let pressure = BacklogPressure {
-            has_room: has_room(flow.appended_bytes(), node.free_bytes()),
+            has_room: has_room(flow.weighted_bytes(), node.free_bytes()),
             is_memory_full: node.memory_used() >= node.0.memory_limit,
             is_delayed: flow.is_delayed(now),
             writes_files: self.writes_files,
+            is_limited: flow.is_limited,
             when_full: self.when_full,
             since_commit: flow.last_commit.map(|at| now.since(at)),
             writing_for: writer.map(|writer| now.since(writer.writing_since.unwrap_or(now))),

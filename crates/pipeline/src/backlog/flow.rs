@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tenure_codec::record::Position;
 use tenure_document::{id::FlowId, moment::Moment, token::Token};
 use tenure_flow_rules::{
-    backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth},
+    backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth, LIMITED_FLOW_WEIGHT},
     gap::{LateRecords, LeftBacklog},
 };
 
@@ -36,6 +36,8 @@ pub(super) struct FlowBacklog {
     pub(super) last_commit: Option<Moment>,
     /// Whether a writer has ended during a write since the last commit.
     pub(super) has_failed_write: bool,
+    /// Whether the document of the latest reader has `supervision.max_rate`.
+    pub(super) is_limited: bool,
     pub(super) dropped: u64,
     pub(super) last_drop: Option<Moment>,
     pub(super) growth: Growth,
@@ -89,6 +91,7 @@ impl FlowBacklog {
             has_failed_write: false,
             dropped: 0,
             last_drop: None,
+            is_limited: false,
             growth: Growth::default(),
             parcels: Vec::new(),
         }))
@@ -138,6 +141,11 @@ impl FlowBacklog {
     /// Returns the size of the entries that count towards the flow's share of the room.
     pub(super) fn appended_bytes(&self) -> u64 {
         self.stretches.iter().fold(0, |sum, stretch| sum.saturating_add(stretch.appended_bytes()))
+    }
+
+    /// Returns [`FlowBacklog::appended_bytes`] as it counts when the flow's own reader adds to the backlog.
+    pub(super) fn weighted_bytes(&self) -> u64 {
+        self.appended_bytes().saturating_mul(if self.is_limited { LIMITED_FLOW_WEIGHT.into() } else { 1 })
     }
 
     pub(super) fn is_empty(&self) -> bool {

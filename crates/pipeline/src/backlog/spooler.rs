@@ -122,7 +122,7 @@ impl Spooler {
             }
             if is_delayed {
                 let own = flow.status(now, unix_micros);
-                let bytes = flow.appended_bytes();
+                let bytes = flow.weighted_bytes();
                 let full_in = time_until_full(bytes, status.free_bytes, flow.growth.observe(now, bytes), node_rate);
                 let full_in = full_in.filter(|_| flow.stretches.iter().any(|it| it.is_open && !it.is_requested()));
                 if own.records > 0 || flow.has_recent_drop(now) {

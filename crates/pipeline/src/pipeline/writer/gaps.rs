@@ -344,8 +344,8 @@ impl Writer {
     /// Records a silence that lasts until the end of this run, because the flow's next run cannot see its start.
     pub(in crate::pipeline) fn report_lasting_silence(&mut self, parts: &Parts) {
         self.report_ended_silence(self.stored.position.clone(), parts);
-        // A flow that stopped reading because its sink failed says nothing about its feed.
-        if !self.intake.has_discarded {
+        // A flow that stopped reading because of its sink or its `max_rate` says nothing about its feed.
+        if !self.intake.has_discarded && !parts.gauge.has_problem(Code::RateLimited) {
             self.report_silence(self.last_record(), parts.world.now(), false, self.stored.position.clone(), parts);
         }
     }

@@ -2,6 +2,7 @@
 //! code calls this limit the window.
 
 use std::{
+    num::NonZeroU16,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -59,7 +60,7 @@ pub(in crate::pipeline) struct Intake {
     /// when this value is [`BATCH_RECORDS`].
     window: u32,
     /// The limit on the number of records in `pending` that follows from `supervision.max_rate`.
-    max_records: u16,
+    pub(super) max_records: Option<NonZeroU16>,
     /// Present while `window` must not grow. The time counts from the start of the run.
     pub(super) window_held_for: CompactSpan,
     /// Whether `pending` is full, for a flow whose batches become files. The result depends on other flows' memory, so
@@ -143,8 +144,7 @@ impl Intake {
             max_records: spec
                 .supervision
                 .max_rate
-                .and_then(|rate| rate.per_second().try_into().ok())
-                .unwrap_or(u16::MAX),
+                .and_then(|rate| NonZeroU16::new(rate.per_second().try_into().unwrap_or(u16::MAX))),
             window_held_for: CompactSpan::of(None),
             is_file_full: false,
             sent: SentBatch::default(),
@@ -211,7 +211,9 @@ impl Intake {
             return self.is_file_full;
         }
         let waiting = self.waiting();
-        waiting >= self.window().min(self.max_records.into())
+        // The first record with a position may follow a greeting.
+        let greeting = if self.needs_position { MAX_GREETING_RECORDS as usize } else { 0 };
+        waiting >= self.max_records.map_or(usize::MAX, |it| usize::from(it.get()) + greeting).min(self.window())
             || self.weight() >= self.window_bytes()
             // Ignore the memory budget while the batch is empty. Otherwise the flow might never make progress.
             || (waiting > 0 && self.share.is_exhausted())
@@ -389,7 +391,9 @@ impl Intake {
                 self.decoder.monitor().columns.check(now);
                 gauge.set_findings(self.decoder.findings());
             }
-            if self.activity.freshness.get().is_some_and(|limit| now.since(last) >= limit) {
+            if self.activity.freshness.get().is_some_and(|limit| now.since(last) >= limit)
+                && !gauge.has_problem(Code::RateLimited)
+            {
                 self.activity.silence = Some(Box::new((last, now)));
             }
         }

@@ -66,11 +66,13 @@ impl Writer {
     /// Whether a batch can be written now. Batches grow under load, because rows accumulate while the previous batch is
     /// written.
     pub(in crate::pipeline) fn may_write(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
-        if self.intake.pending.is_empty()
-            || self.lingers(cx, reader, parts)
-            || self.is_writing()
-            || reader.is_catching_up
-        {
+        if self.intake.pending.is_empty() {
+            if self.intake.max_records.is_some() && !self.is_writing() {
+                parts.gauge.set_problem(Code::RateLimited, None);
+            }
+            return false;
+        }
+        if self.lingers(cx, reader, parts) || self.is_writing() || reader.is_catching_up {
             return false;
         }
         // Delay a batch that has a new position but no rows, so that filtered records do not each cost a commit. A
@@ -93,7 +95,8 @@ impl Writer {
     /// Returns true until the previous batch has had its share of `supervision.max_rate`. A full batch is not read any
     /// further meanwhile, as with a slow sink. A stop does not wait.
     fn waits_for_rate(&mut self, cx: &mut Context<'_>, parts: &Parts) -> bool {
-        let Some(rate) = parts.spec.supervision.max_rate.filter(|_| !self.is_stopping()) else { return false };
+        let rate = self.intake.max_records.and_then(|_| parts.spec.supervision.max_rate);
+        let Some(rate) = rate.filter(|_| !self.is_stopping()) else { return false };
         let is_waiting =
             self.waits_until(self.since.after(rate.time_for(self.intake.sent.records() as u32)), cx, parts);
         let is_full = self.intake.is_full();

@@ -1,6 +1,9 @@
 //! Tests of `supervision.max_rate`.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use serde_json::json;
 use tenure_testbed::upstream::Upstream;
@@ -30,4 +33,34 @@ async fn a_limit_delays_a_feed_and_drops_nothing_and_an_edit_lifts_it() {
     document["supervision"] = json!({});
     node.apply(&document).await;
     assert_eq!(node.rows("seq", RECORDS as usize).await, Vec::from_iter((1..=RECORDS).map(|seq| seq.to_string())));
+}
+
+#[tokio::test]
+async fn a_limited_feed_is_blamed_neither_for_a_slow_sink_nor_for_silence() {
+    // Each message takes four seconds of the limit, and a backlog is reported after ten.
+    const MESSAGES: u64 = 5;
+    let message =
+        |at: u64| json!(Vec::from_iter((1..=40).map(|seq| json!({ "seq": at * 40 + seq })))).to_string() + "\n";
+    let run = async |is_live: bool| {
+        let upstream =
+            Upstream::start(move |mut client| client.send(String::from_iter((0..MESSAGES).map(message))).wait());
+        let mut document = flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }));
+        if is_live {
+            document["source"]["tcp"]["hello"] = json!("HELLO\n");
+        }
+        document["codec"]["ndjson"]["each"] = json!("");
+        document["supervision"] = json!({ "max_rate": "10/s", "freshness": "2s" });
+        let (node, mut seen) = (Node::start().await, BTreeSet::new());
+        node.apply(&document).await;
+        node.until("the records are stored, and the feed is quiet", async || {
+            let problems = node.view().await["problems"].take();
+            let kinds = problems.as_array().into_iter().flatten().map(|it| it["kind"].to_string());
+            let is_stored = node.select("seq", "t").len() as u64 == MESSAGES * 40;
+            seen.extend(kinds.filter(|_| !is_stored));
+            is_stored && problems.to_string().contains("quiet") && !problems.to_string().contains("rate_limited")
+        })
+        .await;
+        assert_eq!(Vec::from_iter(seen), [r#""rate_limited""#], "live: {is_live}");
+    };
+    tokio::join!(run(false), run(true));
 }
