@@ -141,7 +141,10 @@ impl HostedNode {
         })?;
         let api_address = listener.local_addr().map_err(|error| StartError(error.to_string()))?;
         let settings = ApiSettings::new(config, identify::load(config, &*control)?);
-        host.run_trial.into_iter().for_each(|run| settings.trials.connect(trials::restricted(config, run)));
+        let sources = Sources::new(ExecList::new(config.exec.clone()))
+            .limited(config.connection_limits.clone())
+            .restricted(config.flow_access.clone());
+        host.run_trial.into_iter().for_each(|run| settings.trials.connect(trials::restricted(config, &sources, run)));
         let data_plane = DataPlanePorts::bind(&config.dps).await.map_err(StartError)?;
         let (front_out, front) = oneshot::channel();
         let mut api_server = JoinSet::new();
@@ -153,8 +156,18 @@ impl HostedNode {
 
         let metrics = Metrics::new(config.metric_labels.clone(), clock::now);
         let spool = Arc::new(SpoolDir::new(config.spool.clone(), config.data.clone(), host.data.clone()));
-        let startup =
-            Startup { config, settings, engine, transport, spool, metrics, control, data, data_runtime: host.data };
+        let startup = Startup {
+            config,
+            settings,
+            sources,
+            engine,
+            transport,
+            spool,
+            metrics,
+            control,
+            data,
+            data_runtime: host.data,
+        };
         let record = record(config, &dir, random_holder(), api_address, startup.engine.peer());
         let (running, neighbourhood) = startup.start_node(record, inbox)?;
         tenure_director::node::start(
@@ -295,6 +308,7 @@ impl fmt::Display for NodeFailure {
 struct Startup<'a> {
     config: &'a Config,
     settings: ApiSettings,
+    sources: Sources,
     engine: Engine,
     transport: Arc<AdmittingTransport>,
     spool: Arc<SpoolDir>,
@@ -365,11 +379,8 @@ impl Startup<'_> {
                 .restricted(config.flow_access.clone());
             Unsealing::wrap(sinks, context.keys.clone())
         };
-        let sources = Sources::new(ExecList::new(config.exec.clone()))
-            .limited(config.connection_limits.clone())
-            .restricted(config.flow_access.clone())
-            .with_refresh_tokens(Arc::new(context.refresh_tokens))
-            .fed_by(settings.inlets.clone());
+        let sources =
+            self.sources.clone().with_refresh_tokens(Arc::new(context.refresh_tokens)).fed_by(settings.inlets.clone());
         ConnectSetup { world: context.world, opener: Unsealing::wrap(sources, context.keys), sinks }
     }
 

@@ -7,14 +7,13 @@ use tenure_api::trials::{TrialLimits, TryFlow};
 use tenure_config::Config;
 use tenure_document::flow::Spec;
 use tenure_pipeline::source::Opener;
-use tenure_sources::{exec::ExecList, opener::Sources};
+use tenure_sources::opener::Sources;
 
 /// Reads a flow's source through the opener, and returns the report of `tenure try`.
 pub type RunTrial = fn(Arc<dyn Opener>, Spec, TrialLimits) -> BoxFuture<'static, Result<serde_json::Value, String>>;
 
-pub(crate) fn restricted(config: &Config, run: RunTrial) -> TryFlow {
-    let sources = Sources::new(ExecList::new(config.exec.clone())).limited(config.connection_limits.clone());
-    let opener: Arc<dyn Opener> = Arc::new(sources.restricted(config.flow_access.clone()).for_preview());
+pub(crate) fn restricted(config: &Config, sources: &Sources, run: RunTrial) -> TryFlow {
+    let opener: Arc<dyn Opener> = Arc::new(sources.for_trials());
     let access = config.flow_access.clone();
     Box::new(move |spec, limits| {
         let (opener, access, document) = (Arc::clone(&opener), access.clone(), spec.document().clone());

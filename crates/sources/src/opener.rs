@@ -132,6 +132,12 @@ impl Sources {
         Sources { is_preview: true, ..self }
     }
 
+    /// Returns an opener for previews that obeys the same rules and connection limits, but shares no login or token.
+    pub fn for_trials(&self) -> Sources {
+        let (access, upstreams) = (Arc::clone(&self.access), Arc::clone(&self.upstreams));
+        Sources { access, upstreams, ..Sources::new(ExecList::clone(&self.exec)) }.for_preview()
+    }
+
     /// Overrides the default timeout for opening a source and for its `hello`, [`OPEN_TIMEOUT`].
     #[must_use]
     pub fn timeout_after(self, timeout_after: Duration) -> Sources {

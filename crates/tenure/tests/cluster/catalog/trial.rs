@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::{FeedPlan, FeedServer};
-use tenure_testbed::port::free_port;
+use tenure_testbed::{port::free_port, upstream::Upstream};
 
 use super::one_node::{apply, catalog, json_of, prints, shows, subscription};
 use crate::support::{node::Node, person::MARKER};
@@ -38,4 +38,16 @@ async fn the_flow_of_a_bad_row_is_not_found_and_the_error_names_the_cause() {
     shows(&node, "catalogs/c", json!({ "bad_rows": 1 })).await;
     let error = node.api.call(Method::GET, "/v1/flows/f000", None).await.expect_err("there is no such flow");
     assert!(error.status() == Some(404) && error.to_string().contains("the row has no port"), "{error}");
+}
+
+#[tokio::test]
+async fn a_trial_sends_no_secret_that_a_flow_may_not_use() {
+    let node = Node::start_with(&[("OTHER_KEY", MARKER)], "[flow-access]\nenv = ['FEED_*']").await;
+    let upstream = Upstream::start(|mut client| drop(client.line()));
+    let mut catalog = catalog(&node, json!({ "tcp": { "address": "${address}", "hello": "{key}\n" } }), &[]);
+    catalog["flow"]["params"]["key"] = json!({ "env": "OTHER_KEY" });
+    apply(&node, &catalog, "");
+    node.write("row.json", json!({ "feed": "f001", "customer": "acme", "address": upstream.address }).to_string());
+    prints(&node, "catalog try c row.json", 1, &["OTHER_KEY is not allowed by `env`"]);
+    assert_eq!(upstream.requests(), [""; 0]);
 }
