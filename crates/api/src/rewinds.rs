@@ -35,10 +35,12 @@ const POSITIONS_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct RewindQuery {
     flows: Vec<FlowId>,
     window_ms: u64,
+    has_several_edits: bool,
 }
 
 impl App {
     /// Plans the rewind of the flows that get the `restored` documents. The first bad version was applied at `since_ms`.
+    /// `has_several_edits` is true if other versions have followed it.
     ///
     /// # Errors
     /// Fails if a database cannot be read, because a later request could no longer rewind its flows.
@@ -46,6 +48,7 @@ impl App {
         &self,
         restored: Vec<&Document>,
         since_ms: i64,
+        has_several_edits: bool,
     ) -> Result<Vec<RewindView>, Problem> {
         let window_ms = self.unix_ms().saturating_sub(since_ms).max(0) as u64;
         let (mut views, mut groups) = (Vec::new(), BTreeMap::<_, Vec<(ArchiveLocation, RewindQuery)>>::new());
@@ -62,13 +65,17 @@ impl App {
                 match queries.last_mut().filter(|(_, query)| query.flows.len() < MAX_FLOWS_PER_QUERY) {
                     Some((_, query)) => query.flows.push(new.id.clone()),
                     None => {
-                        let query = RewindQuery { flows: vec![new.id.clone()], window_ms };
+                        let query = RewindQuery { flows: vec![new.id.clone()], window_ms, has_several_edits };
                         queries.push((ArchiveLocation::of(&snapshot, &flow, now), query));
                     }
                 }
             }
-            let has_keys = new.sink.skips_conflicts() || new.sink.skips_older();
-            views.push(RewindView { flow: new.id.to_string(), position: None, may_repeat: !has_keys, skipped });
+            views.push(RewindView {
+                flow: new.id.to_string(),
+                position: None,
+                may_repeat: !new.sink.has_keys(),
+                skipped,
+            });
         }
         let (deadline, mut reads) = (Instant::now() + POSITIONS_TIMEOUT, Vec::new());
         for (location, query) in groups.values().flatten() {
@@ -107,9 +114,10 @@ fn obstacle(flow: &ObservedFlow<'_>, new: &Document) -> Option<&'static str> {
     }
 }
 
-/// Returns the position before the first edit. A flow that was failing at that time has no gap for the edit.
-fn position_before_edit(gaps: &[Gap]) -> Option<&String> {
-    let gap = gaps.iter().find(|gap| gap.reason == UPDATED).or(gaps.first())?;
+/// Returns a position that is not after the first edit. A flow that was failing at that time has no gap for the edit, so
+/// with several edits, only the earliest gap is certain to precede the first one.
+fn position_before_edit(gaps: &[Gap], has_several_edits: bool) -> Option<&String> {
+    let gap = gaps.iter().find(|gap| gap.reason == UPDATED && !has_several_edits).or(gaps.first())?;
     gap.position_before.as_ref().filter(|position| !position.is_empty())
 }
 
@@ -120,7 +128,9 @@ impl ArchiveQuery for RewindQuery {
     async fn run(&self, archive: &dyn Archive, _: &FlowId) -> Result<Self::Reply, String> {
         let stored =
             archive.gaps(self.flows.clone(), self.window_ms, MAX_GAPS_PER_QUERY).await.map_err(ledger_cause)?;
-        let of_flow = |gaps: &[Gap]| Some((gaps[0].flow.to_string(), position_before_edit(gaps)?.clone()));
+        let of_flow = |gaps: &[Gap]| {
+            Some((gaps[0].flow.to_string(), position_before_edit(gaps, self.has_several_edits)?.clone()))
+        };
         Ok(stored.gaps.chunk_by(|one, other| one.flow == other.flow).filter_map(of_flow).collect())
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::{Json, body::Body, extract::State};
 use serde::Deserialize;
+use tenure_control::catalog::restored_fields;
 use tenure_document::id::FlowId;
 use tenure_node::backend::{BackendError, CatalogChange, CatalogOptions, Rollback, rollback_target};
 use utoipa::{IntoParams, ToSchema};
@@ -93,13 +94,16 @@ pub(crate) async fn roll_back(
         (target.flatten().cloned(), snapshot.records().catalogs.get(&catalog).map(|it| Arc::clone(&it.value)))
     };
     if let Some((target, current)) = target.zip(current) {
+        let restored = restored_fields(&current, &target);
         let (number, preview) = (target.version.number, catalogs.check_catalog(target.document, keep_positions).await?);
         if rewind {
             let unknown =
                 || BackendError::WrongState(format!("cannot rewind: the end of version {number} is not recorded"));
-            let changed = preview.survey.changed.values().map(|document| &**document).collect();
+            let (changed, since_ms) =
+                (preview.survey.changed_in(&restored), current.replaced_at(number).ok_or_else(unknown)?);
+            let has_several_edits = current.version.number > number + 1;
             (to, view.rewinds) =
-                (Some(number), app.plan_rewinds(changed, current.replaced_at(number).ok_or_else(unknown)?).await?);
+                (Some(number), app.plan_rewinds(changed.collect(), since_ms, has_several_edits).await?);
         }
         if dry_run {
             view.diff = Some(app.diff(preview.survey.documents()).await);

@@ -50,6 +50,12 @@ pub struct Survey {
 }
 
 impl Survey {
+    /// Returns the new documents of the flows whose change may concern one of `fields`.
+    pub fn changed_in<'s>(&'s self, fields: &'s ChangedFields) -> impl Iterator<Item = &'s Document> {
+        let is_concerned = |id: &FlowId| self.fields.get(id).is_none_or(|own| own.overlaps(fields));
+        self.changed.iter().filter(move |(id, _)| is_concerned(id)).map(|(_, document)| &**document)
+    }
+
     /// Compares a listing of the catalog `owner` with the flows in `state`.
     pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
         let is_own = |flow: &Flow| !flow.forget && ownership_conflict(flow, owner, adopt, state).is_none();

@@ -189,6 +189,16 @@ impl Sink {
         if self.has_routes() { self.routes().all(|it| skips(it.conflicts)) } else { skips(self.settings().conflicts()) }
     }
 
+    /// True if each of the sink's tables has `on_conflict`, so that a repeated record adds no row.
+    pub fn has_keys(&self) -> bool {
+        let has_key = |conflicts: Conflicts<'_>| conflicts.on_conflict.is_some();
+        if self.has_routes() {
+            self.routes().all(|it| has_key(it.conflicts))
+        } else {
+            has_key(self.settings().conflicts())
+        }
+    }
+
     /// True if one of the sink's tables has `on_conflict: skip`.
     pub fn skips_any_conflicts(&self) -> bool {
         self.skips_conflicts() || self.routes().any(|it| it.conflicts.on_conflict == Some(OnConflict::Skip))
