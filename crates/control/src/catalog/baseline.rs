@@ -189,7 +189,8 @@ impl Baseline {
             table: (questions_intent && changes_table(old, new)).then(|| table_hash(old)),
             position: position_hash(old).filter(|old| questions_intent && position_hash(new) != Some(*old)),
             distant: ColumnSet::of(distant),
-            was_rising: output.counts.rows > 0 && !output.drift.has_gone_back,
+            // Many upstreams resume with an overlap, which is harmless if the table skips it.
+            was_rising: output.counts.rows > 0 && !output.drift.has_gone_back && !new.sink.skips_conflicts(),
             may_filter: false,
             was_lossless: output.has_loss == Some(false)
                 && matches!(guarantees(old).replay, Replay::Resumes | Replay::Repeats),
