@@ -1,7 +1,7 @@
 //! Runs the benchmarks, and provides the programs that they need.
 
 use crate::{
-    brokers, debian, edc, mongodb,
+    brokers, debian, edc, mongodb, pypi,
     released::{self, Profile},
     sinks,
     steps::{self, Failed, run_with},
@@ -27,7 +27,12 @@ enum Need {
     Sinks,
     /// Valgrind and PostgreSQL, which are installed if necessary.
     Valgrind,
+    /// Python with the packages of `slow_feeds/script.py`, which are installed if necessary.
+    Script,
 }
+
+const SCRIPT_PACKAGES: [(&str, &str); 3] = [("uvloop", "0.24.0"), ("orjson", "3.13.0"), ("asyncpg", "0.32.0")];
+const SCRIPT_VARIABLE: &str = "TENURE_BENCH_PYTHON";
 
 /// The latest release, with which the benchmarks compare the current build.
 const REFERENCE: Need = Need::Release("0.4.0");
@@ -35,7 +40,7 @@ const REFERENCE: Need = Need::Release("0.4.0");
 const GOAL_REFERENCE: Need = Need::Release("0.3.0");
 
 const BENCHMARKS: &[(&str, &[Need])] = &[
-    ("slow_feeds", &[REFERENCE, GOAL_REFERENCE, Need::DatabasesIfInstalled]),
+    ("slow_feeds", &[REFERENCE, GOAL_REFERENCE, Need::DatabasesIfInstalled, Need::Script]),
     ("many_tables", &[REFERENCE, Need::ReleaseIfAvailable("0.1.0")]),
     ("database_faults", &[REFERENCE]),
     ("large_fleet", &[REFERENCE]),
@@ -109,6 +114,10 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
             }
             Need::Proxy => debian::require(&[("nginx", &["nginx"]), ("wrk", &["wrk"])])?,
             Need::Valgrind => debian::require(&[("valgrind", &["valgrind"]), debian::POSTGRESQL])?,
+            Need::Script => {
+                let python = pypi::python_with_all(&SCRIPT_PACKAGES, "uvloop, orjson, asyncpg", SCRIPT_VARIABLE)?;
+                programs.push((SCRIPT_VARIABLE.to_owned(), python));
+            }
             Need::Sinks => programs.extend(sinks::for_benchmark()?),
             Need::Brokers => programs.extend(brokers::for_benchmark()?),
             Need::EdcDataPlane => {

@@ -89,3 +89,10 @@ pub(crate) fn sizes(variable: &str, default: &[usize]) -> Vec<usize> {
     let all: Option<_> = text.split(',').map(|size| size.trim().parse().ok().filter(|size| *size > 0)).collect();
     all.unwrap_or_else(|| panic!("{variable} must be positive numbers separated by commas, not {text:?}"))
 }
+
+/// Returns a size from `/proc/PID/status`, such as `VmRSS`.
+pub(crate) fn memory_kib(pid: u32, field: &str) -> f64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
+    let size = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.strip_suffix("kB"));
+    size.and_then(|size| size.trim().parse().ok()).expect("the field is a size")
+}

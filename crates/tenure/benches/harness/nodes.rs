@@ -138,6 +138,11 @@ impl Nodes {
         self.fleet.process(node).and_then(|process| process.memory()).expect("the node is running") as f64 / 1024.0
     }
 
+    /// Returns the part of a node's resident memory that is not its program file.
+    pub(crate) fn own_memory_kib(&mut self, node: usize) -> f64 {
+        super::memory_kib(self.fleet.process(node).expect("the node is running").id(), "RssAnon")
+    }
+
     fn pids(&mut self) -> Vec<u32> {
         self.fleet.all().filter_map(|node| Some(self.fleet.process(node)?.id())).collect()
     }

@@ -17,20 +17,18 @@ use mio::{Events, Interest, Poll, Token, net::TcpStream};
 use tokio::time::sleep;
 
 use crate::{
-    POLL_INTERVAL,
     harness::{
         cpu,
         feeds::{Feeds, Plan},
         records::{self, Record},
     },
+    until,
 };
 
 /// The first argument of the child process. The other arguments are those of [`read`].
 const CHILD_FLAG: &str = "--read-feeds";
 /// Time for which records flow before the measurement, and again after it.
 const MARGIN_PERIOD: Duration = Duration::from_secs(1);
-/// Maximum time for the loop to connect, and to read the last record.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of events from one poll, which is the same as Tokio's.
 const MAX_EVENTS: usize = 1024;
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -42,13 +40,13 @@ pub(crate) async fn measure(plan: &Plan, period: Duration) -> (Duration, u64) {
     command.args([CHILD_FLAG, &feeds.address().to_string()]);
     command.args([plan.feeds.start, plan.feeds.end, bytes_of_first(plan, total)].map(|number| number.to_string()));
     let mut child = command.spawn().expect("the epoll loop starts");
-    until("connect", || feeds.readers().feeds_read == plan.feeds.len()).await;
+    until("the epoll loop connects", async || feeds.readers().feeds_read == plan.feeds.len()).await;
     feeds.produce(total);
     sleep(MARGIN_PERIOD).await;
     let (before, start) = (cpu::of_process(child.id()), Instant::now());
     sleep(period).await;
     let measured = (cpu::of_process(child.id()) - before, plan.due_within(start.elapsed()));
-    until("read all records", || child.try_wait().expect("the loop's status").is_some()).await;
+    until("the epoll loop reads all records", async || child.try_wait().expect("the loop's status").is_some()).await;
     assert!(child.wait().expect("the loop's status").success(), "the epoll loop failed");
     measured
 }
@@ -62,14 +60,6 @@ fn bytes_of_first(plan: &Plan, total: u64) -> usize {
         json.len() + 1
     };
     (0..total).map(|index| plan.locate(index)).map(bytes).sum()
-}
-
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "the epoll loop did not {what} within {TIMEOUT:?}");
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// If this process is the child, runs the loop and returns true.

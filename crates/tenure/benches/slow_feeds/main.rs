@@ -8,7 +8,7 @@
 //! from before the flows were applied, divided by the number of feeds.
 //!
 //! In the shapes `postgres` and `busy`, the baseline for the node's CPU time is a bare epoll loop that only reads the
-//! same feeds.
+//! same feeds. The shapes `postgres` and `live` also measure `script.py`, which a user could write instead.
 //!
 //! ```console
 //! $ cargo xtask bench slow_feeds
@@ -19,10 +19,10 @@
 //! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `postgres`, `live`
 //!   (the same, but the flows cannot resume), `busy` (100 records per second from each feed, into PostgreSQL), `wss`
 //!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite`, `mongodb` and `mysql`.
-//! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres`,
-//!   `live` and `mysql`, `200` for `busy`, and `1000` for the other shapes.
-//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.4.0,0.3.0`. Only the shape `postgres` measures
-//!   `packed`.
+//! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,5000,1000` for
+//!   `postgres` and `live`, `10000,1000` for `mysql`, `200` for `busy`, and `1000` for the other shapes.
+//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.4.0,0.3.0`. Only the shapes `postgres`, `live` and
+//!   `wss` measure `packed`.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5, but 30 for `packed`, to include
 //!   its periodic update of the fences. Latency is measured afterwards, for half as long.
 //! - `TENURE_BENCH_RECORD_BYTES`: the approximate size of a record, at least 100. The default is 300 for `wss`, and 100
@@ -38,6 +38,7 @@ mod mongodb;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod postgres;
+mod script;
 mod sqlite;
 
 use std::{
@@ -56,6 +57,7 @@ use crate::{
         records::{MIN_RECORD_BYTES, Record, Tally},
         results::{Goal, Results},
     },
+    script::SCRIPT,
 };
 
 const SHAPES: [&str; 7] = ["postgres", "live", "busy", "wss", "sqlite", "mongodb", "mysql"];
@@ -68,12 +70,17 @@ const BASELINE_INTERVAL: Duration = Duration::from_millis(100);
 const BASELINE_WARM_UP_BATCHES: u64 = 3;
 /// The interval for checking whether a run has started or finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum time for a baseline's process to connect, and to read the last record.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const COMMITS: &str = "commits per second";
 const DATABASE_CPU: &str = "database CPU per row (µs)";
 const WAL: &str = "WAL per row (bytes)";
 const NODE_CPU: &str = "node CPU per row (µs)";
 const MEMORY: &str = "node memory per active feed (KiB)";
+const TOTAL_CPU: &str = "node and database CPU per row (µs)";
+const TOTAL_MEMORY: &str = "node memory (MiB)";
+const IDLE_MEMORY: &str = "an idle node's own memory (MiB)";
 const MEDIAN_LATENCY: &str = "from the feed to the table, p50 (ms)";
 const TAIL_LATENCY: &str = "from the feed to the table, p99 (ms)";
 
@@ -83,13 +90,20 @@ const GOALS: &[(&str, Goal)] = &[
     (WAL, Goal::MaxRatio(2.7, BASELINE)),
     (NODE_CPU, Goal::MaxRatio(1.0, GOAL_RELEASE)),
     (NODE_CPU, Goal::MaxRatio(0.4, "0.2.0")),
-    (MEMORY, Goal::Max(14.0)),
+    (MEMORY, Goal::Max(8.0)),
     (TAIL_LATENCY, Goal::Max(250.0)),
 ];
 
 /// The further goals for 10,000 or more of those feeds, where the fixed cost of a commit matters little.
 const LARGE_GOALS: &[(&str, Goal)] =
-    &[(DATABASE_CPU, Goal::MaxRatio(1.5, BASELINE)), (NODE_CPU, Goal::MaxRatio(2.5, BASELINE))];
+    &[(DATABASE_CPU, Goal::MaxRatio(1.5, BASELINE)), (NODE_CPU, Goal::MaxRatio(2.0, BASELINE))];
+
+/// The further goals for 5,000 feeds, whether they resume or are live.
+const SCRIPT_GOALS: &[(&str, Goal)] = &[
+    (TOTAL_CPU, Goal::MaxRatio(1.0, SCRIPT)),
+    (TOTAL_MEMORY, Goal::MaxRatio(3.0, SCRIPT)),
+    (IDLE_MEMORY, Goal::Max(20.0)),
+];
 
 /// The goals for feeds of 100 records per second.
 const BUSY_GOALS: &[(&str, Goal)] = &[(NODE_CPU, Goal::MaxRatio(0.5, GOAL_RELEASE))];
@@ -117,9 +131,10 @@ async fn compare_shapes() {
     let all = Contestant::selected(&[CURRENT, PACKED, RELEASE], &[GOAL_RELEASE]);
     for shape in selected {
         let mut contestants = all.clone();
-        contestants.retain(|contestant| contestant.name != PACKED || shape == "postgres");
+        contestants.retain(|contestant| contestant.name != PACKED || ["postgres", "live", "wss"].contains(&shape));
         let (default, rate): (&[usize], _) = match shape {
-            "postgres" | "live" | "mysql" => (&[10_000, 1_000], 1),
+            "postgres" | "live" => (&[10_000, 5_000, 1_000], 1),
+            "mysql" => (&[10_000, 1_000], 1),
             "busy" => (&[200], 100),
             _ => (&[1_000], 1),
         };
@@ -129,13 +144,16 @@ async fn compare_shapes() {
                 harness::positive("TENURE_BENCH_RECORD_BYTES", if is_wss { 300 } else { MIN_RECORD_BYTES });
             assert!(record_bytes >= MIN_RECORD_BYTES, "TENURE_BENCH_RECORD_BYTES must be at least {MIN_RECORD_BYTES}");
             let plan = Plan { feeds: 0..feeds, rate, record_bytes, is_wss, is_live: shape == "live" };
+            let script_goals = if feeds == 5_000 { SCRIPT_GOALS } else { &[] };
             match shape {
                 "postgres" => {
-                    let goals = [GOALS, if feeds >= 10_000 { LARGE_GOALS } else { &[] }].concat();
+                    let goals = [GOALS, script_goals, if feeds >= 10_000 { LARGE_GOALS } else { &[] }].concat();
                     compare(postgres::start().await, &plan, &contestants, &goals).await;
                 }
                 "busy" => compare(postgres::start().await, &plan, &contestants, BUSY_GOALS).await,
-                "live" => compare(postgres::start().await, &plan, &contestants, LIVE_GOALS).await,
+                "live" => {
+                    compare(postgres::start().await, &plan, &contestants, &[LIVE_GOALS, script_goals].concat()).await
+                }
                 "wss" => compare(postgres::start().await, &plan, &contestants, &[]).await,
                 "sqlite" => compare(sqlite::Sqlite::new(), &plan, &contestants, &[]).await,
                 #[cfg(feature = "mongodb")]
@@ -177,6 +195,10 @@ async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Conte
             let (cpu, records) = epoll::measure(plan, period).await;
             results.record(BASELINE, &[(NODE_CPU, micros_per_row(cpu, records))]);
         }
+        if D::NAME == postgres::Postgresql::NAME && !plan.is_wss && plan.rate == 1 {
+            database.reset().await;
+            results.record(SCRIPT, &script::measure(&mut database, plan, period).await);
+        }
         for contestant in in_turn(contestants, round) {
             database.reset().await;
             let period = if contestant.name == PACKED { harness::period(30) } else { period };
@@ -190,7 +212,7 @@ async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Conte
 async fn run_node(database: &impl Database, plan: &Plan, period: Duration, contestant: &Contestant) -> Figures {
     let feeds = Feeds::start(plan);
     let mut nodes = Nodes::single(contestant, &database.url()).await;
-    let idle_memory = nodes.memory_kib(0);
+    let (idle_memory, own_memory) = (nodes.memory_kib(0), nodes.own_memory_kib(0));
     let (source, sink, count) = (feeds.source(), database.sink(), plan.feeds.len());
     nodes.apply(plan.feeds.clone().map(|feed| feeds::flow(feed, &source, &sink))).await;
     nodes.until("every feed has a reader", POLL_INTERVAL, async || feeds.readers().feeds_read == count).await;
@@ -204,7 +226,7 @@ async fn run_node(database: &impl Database, plan: &Plan, period: Duration, conte
     sleep(period).await;
     let (elapsed, node_cpu, after) = (start.elapsed(), nodes.cpu_time() - node_before, database.usage().await);
     let rows = database.rows().await - rows_before;
-    let memory = nodes.memory_kib(0) - idle_memory;
+    let memory = nodes.memory_kib(0);
 
     let latencies = latency::sample(database, plan, production_start, period / 2).await;
     let sent = feeds.stop();
@@ -212,10 +234,10 @@ async fn run_node(database: &impl Database, plan: &Plan, period: Duration, conte
     assert_eq!(database.tally().await, Tally::of_first(sent, count), "the stored rows differ from the sent records");
 
     let percentile = |percent: usize| latencies[(latencies.len() * percent).div_ceil(100) - 1].as_secs_f64() * 1e3;
-    let mut figures = database_figures(&before, &after, rows, elapsed);
+    let mut figures = cost_figures((&before, &after), rows, elapsed, node_cpu, memory);
     figures.extend([
-        (NODE_CPU, micros_per_row(node_cpu, rows)),
-        (MEMORY, memory / count as f64),
+        (MEMORY, (memory - idle_memory) / count as f64),
+        (IDLE_MEMORY, own_memory / 1024.0),
         (MEDIAN_LATENCY, percentile(50)),
         (TAIL_LATENCY, percentile(99)),
     ]);
@@ -253,6 +275,16 @@ async fn run_baseline(database: &mut impl Database, plan: &Plan, period: Duratio
     figures
 }
 
+/// Returns the figures of a process that has stored `rows`, given the database's counters before and after that.
+fn cost_figures((before, after): (&Usage, &Usage), rows: u64, elapsed: Duration, cpu: Duration, kib: f64) -> Figures {
+    let mut figures = database_figures(before, after, rows, elapsed);
+    figures.extend([(NODE_CPU, micros_per_row(cpu, rows)), (TOTAL_MEMORY, kib / 1024.0)]);
+    figures.extend(
+        after.cpu.zip(before.cpu).map(|(after, before)| (TOTAL_CPU, micros_per_row(cpu + after - before, rows))),
+    );
+    figures
+}
+
 fn database_figures(before: &Usage, after: &Usage, rows: u64, elapsed: Duration) -> Figures {
     assert!(rows > 0, "no row was stored in {elapsed:?}; increase TENURE_BENCH_SECONDS");
     let increase = |counter: fn(&Usage) -> Option<u64>| Some((counter(after)? - counter(before)?) as f64);
@@ -266,4 +298,12 @@ fn database_figures(before: &Usage, after: &Usage, rows: u64, elapsed: Duration)
 
 fn micros_per_row(cpu: Duration, rows: u64) -> f64 {
     cpu.as_secs_f64() * 1e6 / rows as f64
+}
+
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let start = Instant::now();
+    while !condition().await {
+        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} while waiting until {what}");
+        sleep(POLL_INTERVAL).await;
+    }
 }
