@@ -216,6 +216,9 @@ codes! {
         Lagging "lagging" Data "Feed is behind"
             "The times in the flow's latest records are older than `supervision.lag` allows. The flow keeps running."
             "Wait if the flow is catching up after an interruption. Otherwise, check the upstream, the load of the sink and the node's clock."
+        RateLimited "rate_limited" Warning "Feed exceeds its limit"
+            "The feed sends more than `supervision.max_rate` allows, so its records are delayed."
+            "Raise `supervision.max_rate` if the feed stays above it. Otherwise, its records become ever older, and a feed that cannot resume loses records once its backlog is full."
         NoStandby "no_standby" Warning "No standby is ready"
             "The flow has the `continuity` mode `standby`, but no second connection is ready to take over. The flow keeps running, and would miss records if its node or its connection failed. This is normal for a few seconds after a start, a move or a takeover."
             "If the warning lasts, read the reason's detail. A standby needs another eligible node with free capacity, and an upstream that sends every record to both connections."
@@ -232,7 +235,6 @@ codes! {
         PositionsNotIntegers "positions_not_integers" "The position has `order: consecutive`, but its values are not integers."
         NoRecordTime "no_record_time" "Records have no readable time at `supervision.lag.at`."
         ColumnNeverFilled "column_never_filled" "A column has had no value in any record so far."
-        RateLimited "rate_limited" "The feed sends more than `supervision.max_rate` allows, so its records are delayed."
         DataAnswered "data_answered" "Messages that seem to be data match a rule in `answers`, and are not stored."
         NextPageUnread "next_page_unread" "The response shows signs of further pages, which the flow does not request."
         NextPageLikely "next_page_likely" "The body of a finite flow's response suggests further pages, which the flow does not request."
@@ -333,7 +335,7 @@ impl Code {
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
             Code::Notice | Code::Incomplete | Code::Gap | Code::RecordsDropped => Code::BadRecords,
-            Code::Lagging | Code::NoStandby | Code::OneConnection => Code::Quiet,
+            Code::Lagging | Code::RateLimited | Code::NoStandby | Code::OneConnection => Code::Quiet,
             Code::PositionLost => Code::SourceFailed,
             Code::UnreadableRecord => Code::NoNode,
             _ if matches!(self.class(), CodeClass::Notice | CodeClass::Data) => Code::BadRecords,

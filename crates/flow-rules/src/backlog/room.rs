@@ -10,7 +10,7 @@ use tenure_document::{
 /// A backlog may grow to this multiple of the room that is still free. The largest backlog therefore stops growing
 /// first, and leaves room for the others, although nothing that was accepted is ever evicted.
 const MAX_SHARE_OF_FREE_ROOM: u64 = 8;
-/// The backlog of a flow with `supervision.max_rate` counts this many times. It can stay full for ever, so it must leave
+/// A backlog that waits for `supervision.max_rate` counts this many times. It can stay full for ever, so it must leave
 /// most of the room to the other flows.
 pub const LIMITED_FLOW_WEIGHT: u8 = 64;
 /// A sink counts as working for this long after it has committed a batch of the flow, or has begun another.
@@ -79,7 +79,7 @@ pub struct BacklogPressure {
     pub is_delayed: bool,
     /// Whether the flow writes files. Its entries then wait for minutes, although its writer is not delayed.
     pub writes_files: bool,
-    /// Whether the flow has `supervision.max_rate`, so that its commits do not show that it will catch up.
+    /// Whether the entries wait for `supervision.max_rate`, so that the flow's commits do not show that it will catch up.
     pub is_limited: bool,
     /// The flow's policy.
     pub when_full: WhenFull,

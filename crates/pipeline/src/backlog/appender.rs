@@ -127,7 +127,6 @@ impl Appender {
             document: ReaderDocument::Complete(spec.clone()),
             ..StretchState::new(Offset::default(), overlap, grant.origin)
         };
-        backlog.flow.lock().is_limited = spec.supervision.max_rate.is_some();
         backlog.flow.lock().insert(Stretch::new(key, state, &backlog.node.0.memory).opened());
         Appender {
             backlog,
@@ -193,7 +192,7 @@ impl Appender {
             is_memory_full: node.memory_used() >= node.0.memory_limit,
             is_delayed: flow.is_delayed(now),
             writes_files: self.writes_files,
-            is_limited: flow.is_limited,
+            is_limited: flow.is_limited(),
             when_full: self.when_full,
             since_commit: flow.last_commit.map(|at| now.since(at)),
             writing_for: writer.map(|writer| now.since(writer.writing_since.unwrap_or(now))),

@@ -93,7 +93,14 @@ impl Drain {
             && writer.as_ref().is_none_or(|writer| writer.token <= claim.token)
         {
             let (token, queued_for) = (claim.token, Duration::ZERO);
-            *writer = Some(WriterState { token, writing_since: None, queued_for, fetched: 0, waker: None });
+            *writer = Some(WriterState {
+                token,
+                writing_since: None,
+                queued_for,
+                fetched: 0,
+                is_limited: false,
+                waker: None,
+            });
             holding.note_claim(grant, claim.seq, drain.backlog.node.0.world.now());
             holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
             holding.merging = spec.continuity.as_ref().map(|_| holding.merging.take().unwrap_or_default());
@@ -267,6 +274,11 @@ impl Drain {
     /// Notes the start or the end of a write that has none of the backlog's entries, but makes them wait.
     pub(crate) fn set_other_write(&self, since: Option<Moment>) {
         self.with(|flow| flow.writer.as_mut().map(|writer| writer.writing_since = since));
+    }
+
+    /// Notes whether the entries wait for `supervision.max_rate`.
+    pub(crate) fn set_limited(&self, is_limited: bool) {
+        self.with(|flow| flow.writer.as_mut().map(|writer| writer.is_limited = is_limited));
     }
 
     /// Returns what the next write must wait for, if the spool lacks a change. Otherwise, a restarted node could mistake

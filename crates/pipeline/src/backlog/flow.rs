@@ -36,8 +36,6 @@ pub(super) struct FlowBacklog {
     pub(super) last_commit: Option<Moment>,
     /// Whether a writer has ended during a write since the last commit.
     pub(super) has_failed_write: bool,
-    /// Whether the document of the latest reader has `supervision.max_rate`.
-    pub(super) is_limited: bool,
     pub(super) dropped: u64,
     pub(super) last_drop: Option<Moment>,
     pub(super) growth: Growth,
@@ -75,6 +73,8 @@ pub(super) struct WriterState {
     pub(super) queued_for: Duration,
     /// The size of the entries that the writer has fetched and not released.
     pub(super) fetched: u64,
+    /// Whether the entries wait for `supervision.max_rate`.
+    pub(super) is_limited: bool,
     /// Wakes the writer when a stretch has been added.
     pub(super) waker: Option<Waker>,
 }
@@ -91,7 +91,6 @@ impl FlowBacklog {
             has_failed_write: false,
             dropped: 0,
             last_drop: None,
-            is_limited: false,
             growth: Growth::default(),
             parcels: Vec::new(),
         }))
@@ -145,17 +144,22 @@ impl FlowBacklog {
 
     /// Returns [`FlowBacklog::appended_bytes`] as it counts when the flow's own reader adds to the backlog.
     pub(super) fn weighted_bytes(&self) -> u64 {
-        self.appended_bytes().saturating_mul(if self.is_limited { LIMITED_FLOW_WEIGHT.into() } else { 1 })
+        self.appended_bytes().saturating_mul(if self.is_limited() { LIMITED_FLOW_WEIGHT.into() } else { 1 })
+    }
+
+    pub(super) fn is_limited(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.is_limited)
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.stretches.iter().all(Stretch::is_empty)
     }
 
-    /// True if the writer is absent, behind, or waiting for a slow write.
+    /// True if the writer is absent, behind, or waiting for a slow write or for its limit.
     pub(super) fn is_delayed(&self, now: Moment) -> bool {
         self.writer.as_ref().is_none_or(|writer| {
             writer.writing_since.is_some_and(|since| now.since(since) >= DELAY_THRESHOLD)
+                || writer.is_limited
                 || self.bytes().saturating_sub(writer.fetched) > MAX_WRITER_LAG_BYTES
         })
     }

@@ -128,6 +128,7 @@ impl UnclaimedReader {
                 feeding,
                 is_crowded: false,
                 waits_for_other_write: false,
+                is_limited: false,
                 awaits_leftover: true,
                 acknowledges: parts.spec.source.control_messages().acknowledges(),
             },
@@ -145,6 +146,8 @@ pub(in crate::pipeline) struct BufferedReader {
     is_crowded: bool,
     /// Whether a replay's write is recorded in the backlog.
     waits_for_other_write: bool,
+    /// Whether the backlog knows that its entries wait for `supervision.max_rate`.
+    is_limited: bool,
     /// Whether the previous holder's backlog may still be expected.
     awaits_leftover: bool,
     /// Whether the source replies to messages once they are stored.
@@ -325,6 +328,10 @@ impl FeedReader for BufferedReader {
         if self.waits_for_other_write != writer.is_writing_beside_feed() {
             self.waits_for_other_write = writer.is_writing_beside_feed();
             self.feeder.drain.set_other_write(self.waits_for_other_write.then(|| parts.world.now()));
+        }
+        if self.is_limited != writer.is_limited() {
+            self.is_limited = writer.is_limited();
+            self.feeder.drain.set_limited(self.is_limited);
         }
         if self.feeding != Feeding::Abandoned {
             self.feeder.release(writer, parts);

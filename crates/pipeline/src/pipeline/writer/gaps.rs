@@ -345,7 +345,7 @@ impl Writer {
     pub(in crate::pipeline) fn report_lasting_silence(&mut self, parts: &Parts) {
         self.report_ended_silence(self.stored.position.clone(), parts);
         // A flow that stopped reading because of its sink or its `max_rate` says nothing about its feed.
-        if !self.intake.has_discarded && !parts.gauge.has_problem(Code::RateLimited) {
+        if !self.intake.has_discarded && !self.intake.is_limited {
             self.report_silence(self.last_record(), parts.world.now(), false, self.stored.position.clone(), parts);
         }
     }

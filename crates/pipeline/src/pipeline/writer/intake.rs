@@ -61,6 +61,8 @@ pub(in crate::pipeline) struct Intake {
     window: u32,
     /// The limit on the number of records in `pending` that follows from `supervision.max_rate`.
     pub(super) max_records: Option<NonZeroU16>,
+    /// Whether the feed exceeds that rate, so that it is not decoded as it arrives.
+    pub(super) is_limited: bool,
     /// Present while `window` must not grow. The time counts from the start of the run.
     pub(super) window_held_for: CompactSpan,
     /// Whether `pending` is full, for a flow whose batches become files. The result depends on other flows' memory, so
@@ -145,6 +147,7 @@ impl Intake {
                 .supervision
                 .max_rate
                 .and_then(|rate| NonZeroU16::new(rate.per_second().try_into().unwrap_or(u16::MAX))),
+            is_limited: false,
             window_held_for: CompactSpan::of(None),
             is_file_full: false,
             sent: SentBatch::default(),
@@ -391,9 +394,7 @@ impl Intake {
                 self.decoder.monitor().columns.check(now);
                 gauge.set_findings(self.decoder.findings());
             }
-            if self.activity.freshness.get().is_some_and(|limit| now.since(last) >= limit)
-                && !gauge.has_problem(Code::RateLimited)
-            {
+            if self.activity.freshness.get().is_some_and(|limit| now.since(last) >= limit) && !self.is_limited {
                 self.activity.silence = Some(Box::new((last, now)));
             }
         }

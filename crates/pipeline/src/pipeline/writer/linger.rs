@@ -14,7 +14,10 @@ use futures_util::{
     future::{BoxFuture, maybe_done},
 };
 use tenure_codec::record::Batch;
-use tenure_document::{flow::reason::Code, moment::Moment};
+use tenure_document::{
+    flow::{reason::Code, spec::RecordRate},
+    moment::Moment,
+};
 use tenure_flow_rules::fence_load::flow_interval;
 
 use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
@@ -67,8 +70,8 @@ impl Writer {
     /// written.
     pub(in crate::pipeline) fn may_write(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
         if self.intake.pending.is_empty() {
-            if self.intake.max_records.is_some() && !self.is_writing() {
-                parts.gauge.set_problem(Code::RateLimited, None);
+            if self.intake.is_limited && !self.is_writing() {
+                self.set_limited(None, parts);
             }
             return false;
         }
@@ -100,14 +103,22 @@ impl Writer {
         let is_waiting =
             self.waits_until(self.since.after(rate.time_for(self.intake.sent.records() as u32)), cx, parts);
         let is_full = self.intake.is_full();
-        if is_waiting && is_full && !parts.gauge.has_problem(Code::RateLimited) {
-            let detail =
-                format!("the feed sends more than {rate}, so its records are delayed; see `supervision.max_rate`");
-            parts.gauge.set_problem(Code::RateLimited, Some(&detail));
-        } else if !is_waiting && !is_full {
-            parts.gauge.set_problem(Code::RateLimited, None);
+        if is_waiting == is_full && is_waiting != self.intake.is_limited {
+            self.set_limited(is_waiting.then_some(rate), parts);
         }
         is_waiting
+    }
+
+    /// Notes the limit that the feed exceeds, if any.
+    fn set_limited(&mut self, rate: Option<RecordRate>, parts: &Parts) {
+        self.intake.is_limited = rate.is_some();
+        let detail = rate.map(|rate| format!("the feed sends more than {rate}, so its records are delayed"));
+        parts.gauge.set_problem(Code::RateLimited, detail.as_deref());
+    }
+
+    /// True while the flow's records wait for `supervision.max_rate`.
+    pub(in crate::pipeline) fn is_limited(&self) -> bool {
+        self.intake.is_limited && !self.is_stopping()
     }
 
     fn waits_until(&mut self, due: Moment, cx: &mut Context<'_>, parts: &Parts) -> bool {

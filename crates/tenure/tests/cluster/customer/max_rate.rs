@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -63,4 +64,24 @@ async fn a_limited_feed_is_blamed_neither_for_a_slow_sink_nor_for_silence() {
         assert_eq!(Vec::from_iter(seen), [r#""rate_limited""#], "live: {is_live}");
     };
     tokio::join!(run(false), run(true));
+}
+
+#[tokio::test]
+async fn the_records_of_a_limited_live_feed_wait_in_the_spool_and_survive_a_kill() {
+    let has_sent = AtomicBool::new(false);
+    let upstream = Upstream::start(move |mut client| {
+        client.send(if has_sent.swap(true, Ordering::Relaxed) { String::new() } else { records(1..=300) }).wait();
+    });
+    let mut document = flow(upstream.tcp(), json!({}), json!({ "seq": "/seq" }));
+    document["source"]["tcp"]["hello"] = json!("HELLO\n");
+    document["supervision"] = json!({ "max_rate": "2/s" });
+    let mut node = Node::running(&document).await;
+    node.until("the backlog is old enough to be on disk", async || {
+        node.view().await["backlog"]["age_ms"].as_u64() > Some(4_000)
+    })
+    .await;
+    node.restart_as(node.plan.program.clone()).await;
+    document["supervision"] = json!({});
+    node.apply(&document).await;
+    assert_eq!(node.rows("seq", 300).await, Vec::from_iter((1..=300).map(|seq| seq.to_string())));
 }
