@@ -134,9 +134,12 @@ pub(crate) async fn put(
     let (catalogs, is_strict) = (app.backend.catalogs()?, options.is_strict_for(&document));
     let effects;
     let (effect, revision, positions, positions_error, preview) = if query.dry_run {
+        let mut refused = app.refused_flows(&document.catalog);
         let mut preview = catalogs.check_catalog(document, options.keep_positions).await?;
         effects = std::mem::take(&mut preview.effects);
-        let diff = app.diff(preview.survey.documents()).await;
+        refused.retain(|it| !preview.survey.changed.contains_key(&it.id) && !preview.survey.missing.contains(&it.id));
+        let documents = Vec::from_iter(preview.survey.documents().chain(refused.iter().map(|it| &**it)));
+        let diff = app.diff(documents.into_iter()).await;
         (preview.effect, None, std::mem::take(&mut preview.positions), None, Some(PreviewView::of(preview, diff)))
     } else {
         let applied = catalogs.apply_catalog_checked(document, options.clone(), caller).await?;

@@ -8,8 +8,13 @@ use tenure_control::{
     catalog::FieldChange,
     store_entry::{Desired, Flow},
 };
-use tenure_document::{flow::Document, id::FlowId, sharing::Shared};
+use tenure_document::{
+    flow::{Document, reason::Code},
+    id::{CatalogName, FlowId},
+    sharing::Shared,
+};
 use tenure_flow_rules::backlog::{is_live, keeps_connection};
+use tenure_node::read_model::ObservedFlow;
 use tenure_pipeline::sink::archive::{Archive, TableCheck};
 use tokio::time::Instant;
 
@@ -51,15 +56,16 @@ impl App {
         for new in documents {
             // Yield regularly, because flows run on this thread too.
             tokio::task::consume_budget().await;
-            let (old, holder) = {
+            let (old, holder, is_refused) = {
                 let (now, snapshot) = (self.backend.now(), self.backend.read_model().snapshot());
                 let flow = snapshot.flow(now, &new.id);
                 let holder = flow.as_ref().and_then(|flow| ArchiveLocation::of(&snapshot, flow, now).holder);
-                (flow.map(|flow| Arc::clone(&flow.record.value)), holder)
+                let is_refused = flow.as_ref().is_some_and(is_refused);
+                (flow.map(|flow| Arc::clone(&flow.record.value)), holder, is_refused)
             };
             old.iter().for_each(|old| add_flow(&mut diff, old, new));
             let has_new_sink = old.is_none_or(|old| old.document.sink != new.sink);
-            let Some(database) = new.sink.database().filter(|_| has_new_sink) else { continue };
+            let Some(database) = new.sink.database().filter(|_| has_new_sink || is_refused) else { continue };
             let groups = groups.entry((holder.as_ref().map(|it| it.node.clone()), database)).or_default();
             if !groups.last_mut().is_some_and(|group| group.add(new)) {
                 let location = ArchiveLocation { document: new.clone().into(), holder };
@@ -83,6 +89,13 @@ impl App {
         diff
     }
 
+    /// Returns the documents of a catalog's flows whose sink refuses their writes.
+    pub(crate) fn refused_flows(&self, catalog: &CatalogName) -> Vec<Shared<Document>> {
+        let snapshot = self.backend.read_model().snapshot();
+        let owned = snapshot.flows(self.backend.now(), None).filter(|flow| flow.catalog == Some(catalog));
+        owned.filter(is_refused).map(|flow| flow.record.value.document.clone()).collect()
+    }
+
     async fn examine(&self, group: SinkGroup, deadline: Instant) -> Result<Vec<TableDiffView>, UnreadSinkView> {
         let SinkGroup { location, query, flows, .. } = group;
         let checks = self.read_archive_until(deadline, &location, &query, &flows.concat()).await?;
@@ -100,6 +113,12 @@ impl App {
         };
         Ok(checks.into_iter().filter_map(view).collect())
     }
+}
+
+fn is_refused(flow: &ObservedFlow<'_>) -> bool {
+    let last_error =
+        flow.status.and_then(|status| status.report.last_error.as_ref()).filter(|_| flow.down_for.is_some());
+    flow.reason.iter().chain(last_error).any(|reason| reason.code == Code::SinkRefuses)
 }
 
 fn add_flow(diff: &mut DiffView, flow: &Flow, new: &Document) {

@@ -152,4 +152,8 @@ async fn catalog_check_fails_until_the_role_has_the_privileges_from_the_printed_
     assert!(person::json_of(bed, "usage --since 1d")["records"].as_u64() > Some(0));
     assert_eq!(sql(bed, "SELECT count(*) > 0 FROM tenure_packed_writers"), "t");
     says(bed, "flow history c.1", 0, "");
+
+    sql(bed, "REVOKE INSERT ON trades FROM \"feed writer\"");
+    let fails = || std::future::ready(tenure(bed, "catalog check customers.json").0 == 1);
+    until("the check of the unchanged catalog fails", TIMEOUT, fails).await;
 }
