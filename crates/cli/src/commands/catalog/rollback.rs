@@ -69,6 +69,12 @@ impl Rollback {
             );
         }
         warn_of_repeats(&view.rewinds);
+        if self.rewind && view.restores.is_none() {
+            warning(
+                "no flow was rewound, because there was nothing to roll back; to read records again, pass a position from \
+                 `tenure flow history ID` to `tenure flow seek`",
+            );
+        }
         let status = if self.dry_run { None } else { Some(wait_for_flows(client, name).await?) };
         if client.format != Format::Table {
             return show::json(client.format, &RolledBack { view, status });
