@@ -46,6 +46,7 @@ pub async fn check_origin(State(loopback_only): State<bool>, request: Request, n
             "origin_not_allowed",
             "cross-origin requests are not allowed to make changes",
         )
+        .hint("a reverse proxy must pass the `Host` header on unchanged")
         .into_response();
     }
     next.run(request).await

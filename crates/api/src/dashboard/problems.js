@@ -25,10 +25,13 @@ function problemsOf(flow) {
   return [...main, ...otherDataProblems(flow, main[0]?.reason).map((reason) => ({ ...flow, condition: "notable", reason, reason_for_ms: null }))];
 }
 
+/** Orders the problems of one condition: lost records first, and notices last. */
+const harmRank = ({ reason }) => (["records_dropped", "records_missing", "gap"].includes(reason.code) ? 0 : reason.code === "notice" ? 2 : 1);
+
 export function showProblems() {
   const { true: listed = [], false: hidden = [] } = Object.groupBy(cluster.flows.flatMap(problemsOf), search.matches);
   const groups = [...Map.groupBy(listed, ({ reason }) => `${reason.code} ${reason.remedy}`).values()];
-  groups.sort((some, others) => conditionRank(some[0]) - conditionRank(others[0]) || others.length - some.length);
+  groups.sort((some, others) => conditionRank(some[0]) - conditionRank(others[0]) || harmRank(some[0]) - harmRank(others[0]) || others.length - some.length);
   const isFound = ({ catalog }) => search.matches({ searchText: ` catalog=${catalog} `.toLowerCase() }) || cluster.flows.some((flow) => flow.catalog === catalog && search.matches(flow));
   const { true: ofCatalogs = [], false: hiddenOfCatalogs = [] } = Object.groupBy(catalogProblems(), isFound);
   // The sort is stable, so a catalog's problem precedes the flows' problems of the same severity.

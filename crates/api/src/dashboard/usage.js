@@ -43,8 +43,8 @@ function report({ from, to, records, bytes: size, days, flows, unread }) {
     records > 0 &&
       element(
         "div.columns",
-        element("div", element("div.bar", element("h3", "Largest first"), choice("Group by", groupings)), table(by ?? "Flow", groups(flows, by))),
-        element("div", element("div.bar", element("h3", "Newest first")), table("Day", days.map((it) => ({ ...it, name: it.day })).reverse())),
+        element("div", element("div.bar", element("h3", `By ${by ?? "flow"}`), choice("Group by", groupings)), table(by ?? "Flow", groups(flows, by))),
+        element("div", element("div.bar", element("h3", "By day")), table("Day", days.map((it) => ({ ...it, name: it.day })).reverse())),
       ),
   ];
 }
