@@ -12,7 +12,11 @@ use tenure_api::{
     problem::Problem,
     views::{FlowLine, FlowPage},
 };
-use tenure_identity::{access::cluster_of, authority::client_of, http};
+use tenure_identity::{
+    access::{cluster_of, has_labels},
+    authority::client_of,
+    http,
+};
 
 use super::{ClientOptions, failure::Failure, format::Format, local_node::LocalNode, show};
 
@@ -71,7 +75,11 @@ impl Client {
             http::client(tls.map_err(|error| Failure::failed(error.to_string()))?)
                 .default_headers(HeaderMap::from_iter([(AUTHORIZATION, authorization)]))
         } else {
-            http::plain()
+            // A token with labels also narrows an API that needs no token. It must not leave this machine unencrypted.
+            let is_local = matches!(server.host_str(), Some("127.0.0.1" | "[::1]" | "localhost"));
+            let token = std::env::var(TOKEN_VARIABLE).ok().filter(|token| is_local && has_labels(token.trim()));
+            let authorization = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {}", token.trim())).ok());
+            http::plain().default_headers(HeaderMap::from_iter(authorization.map(|value| (AUTHORIZATION, value))))
         };
         Ok((server, builder.connect_timeout(CONNECT_TIMEOUT)))
     }

@@ -110,6 +110,9 @@ async fn no_route_shows_a_customer_anything_about_another_customer() {
     assert_eq!(flows["flows"].as_array().map(Vec::len), Some(1), "{flows}");
     assert_eq!((&usage["records"], &usage["unread"]), (&usage["flows"][0]["records"], &json!([])), "{usage}");
     figure(read("/v1/availability").await);
+    let listed = command(bed, 0, "flow ls").env("TENURE_TOKEN", token).output().expect("it runs");
+    let listed = String::from_utf8_lossy(&listed.stdout);
+    assert!(listed.contains("acme") && !listed.contains(OTHER), "{listed}");
     let ids = async |query: &str| {
         let (_, stream) = send(bed, 1, token, Method::GET, &format!("/v1/events?follow=false&{query}")).await;
         assert!(!stream.contains(&format!("{}:", bed.fleet.name(0))), "an ID counts all events: {stream}");
