@@ -101,37 +101,31 @@ impl Transaction<'_> {
         rejected::store(self.pool, self.session, self.members, &invalid).await.map_err(|error| {
             Abort::Statement(None, error.within("cannot write to Tenure's own table tenure_rejected"))
         })?;
+        self.count_usage(&invalid, nonce).await.map_err(|error| Abort::Statement(None, error))?;
         if until.first().is_some_and(|end| self.pool.world.now() >= end) {
             let why = "the node could not renew its session in time, so the transaction was not committed";
             return Err(Abort::Statement(None, SqlError::unavailable(why)));
         }
-        self.commit(&invalid, nonce).await
+        self.session.run(&["COMMIT".to_owned()]).await.map(drop).map_err(Abort::Unknown)
     }
 
-    /// Adds the flows' usage, and commits.
-    async fn commit(self, invalid: &[Vec<RejectedRow>], nonce: Nonce) -> Result<(), Abort> {
+    async fn count_usage(&mut self, invalid: &[Vec<RejectedRow>], nonce: Nonce) -> Result<(), SqlError> {
         let (pool, mut counts) = (self.pool, Counts::default());
         if pool.usage.is_available() {
             self.members.iter().zip(invalid).for_each(|(member, invalid)| counts.add(member, invalid, nonce));
         }
-        let append = counts.finish().map(|counts| usage::insert(&today(&*pool.world), &counts));
-        let statements = Vec::from_iter(append.into_iter().chain(["COMMIT".to_owned()]));
-        match self.session.run_indexed(&statements).await {
-            Ok(_) => Ok(()),
-            Err((0, error)) if statements.len() > 1 && error.code != 0 && error.class != ErrorClass::Unavailable => {
-                pool.usage.set_available(error.is_transient());
-                if error.code == NO_SUCH_TABLE {
-                    // The open transaction holds a lock on the table's name.
-                    let _rolled_back_later = self.session.run(&["ROLLBACK".to_owned()]).await;
-                    let _retried_later = usage::check(pool).await;
-                }
-                Err(Abort::Statement(
-                    None,
-                    SqlError::unavailable(format!("cannot write to tenure_usage: {}", error.message)),
-                ))
-            }
-            Err((_, error)) => Err(Abort::Unknown(error)),
+        let Some(counts) = counts.finish() else { return Ok(()) };
+        let Err(error) = self.session.run(&[usage::insert(&today(&*pool.world), &counts)]).await else { return Ok(()) };
+        if error.code == 0 || error.class == ErrorClass::Unavailable {
+            return Err(error);
         }
+        pool.usage.set_available(error.is_transient());
+        if error.code == NO_SUCH_TABLE {
+            // The open transaction holds a lock on the table's name.
+            self.session.run(&["ROLLBACK".to_owned()]).await?;
+            let _retried_later = usage::check(pool).await;
+        }
+        Err(SqlError::unavailable(format!("cannot write to tenure_usage: {}", error.message)))
     }
 
     /// Locks the definitions of the tables, advances the fences, and returns the layout of each table. The tables come
