@@ -53,7 +53,8 @@ pub mod serve;
 mod settings;
 mod stream;
 mod tail;
-pub mod trials;
+pub mod trial_runner;
+mod trials;
 mod usage;
 pub mod views;
 

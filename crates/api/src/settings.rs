@@ -33,7 +33,7 @@ pub struct ApiSettings {
     /// This node's access to the gaps and rejected records in the flows' databases.
     pub archives: Archives,
     /// Tests the rows of catalogs.
-    pub trials: crate::trials::Trials,
+    pub trials: crate::trial_runner::Trials,
     /// Accepts the backlogs that other nodes pass to this node.
     pub parcels: ParcelInbox,
     /// This node's health. The readiness check uses it together with the state of the node's session.

@@ -1,20 +1,15 @@
 //! The route that tests a row of a catalog before the row is saved.
 
-use std::{
-    fmt,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::time::Duration;
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use serde::Deserialize;
-use serde_json::{Value, json, value::RawValue};
+use serde_json::{json, value::RawValue};
 use tenure_document::flow::{
     Spec,
     spec::{Readers, Span},
 };
-use tokio::sync::Semaphore;
 use utoipa::ToSchema;
 
 use crate::{
@@ -23,45 +18,15 @@ use crate::{
     problem::{Problem, ProblemView},
     request,
     request::Path,
+    trial_runner::{MAX_CONCURRENT_TRIALS, TrialLimits},
     views::RowTrialView,
 };
 
-/// Maximum number of rows that one server tries at a time. Each trial holds connections and records.
-const MAX_CONCURRENT_TRIALS: usize = 8;
 const DEFAULT_RECORDS: usize = 3;
 const MAX_RECORDS: usize = 100;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// It is shorter than the time for which a worker waits for a server.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// When a trial stops reading.
-#[derive(Clone, Copy, Debug)]
-pub struct TrialLimits {
-    /// The number of records.
-    pub records: usize,
-    /// The time.
-    pub timeout: Duration,
-}
-
-/// Runs a flow without its sink. Returns the report of `tenure try`, or the reason why the flow cannot be tried.
-pub type TryFlow = Box<dyn Fn(Spec, TrialLimits) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
-
-/// This node's means of trying flows. Clones share the same state.
-#[derive(Clone, Default)]
-pub struct Trials(Arc<OnceLock<(TryFlow, Semaphore)>>);
-
-impl Trials {
-    /// Provides the function that runs a trial. Until then, every request fails.
-    pub fn connect(&self, try_flow: TryFlow) {
-        self.0.get_or_init(|| (try_flow, Semaphore::new(MAX_CONCURRENT_TRIALS)));
-    }
-}
-
-impl fmt::Debug for Trials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Trials").finish_non_exhaustive()
-    }
-}
 
 /// The row to test, and when to stop.
 #[derive(Default, Deserialize, ToSchema)]

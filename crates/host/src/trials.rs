@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tenure_api::trials::{TrialLimits, TryFlow};
+use tenure_api::trial_runner::{TrialLimits, TryFlow};
 use tenure_config::Config;
 use tenure_document::flow::Spec;
 use tenure_pipeline::source::Opener;

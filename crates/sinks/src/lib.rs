@@ -33,4 +33,5 @@ mod skipped;
 mod sqlite;
 pub mod stdout;
 mod table_checks;
+mod usage_log;
 mod wanted_table;

@@ -25,7 +25,7 @@ use futures_util::future::BoxFuture;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::Value;
-use tenure_api::trials::TrialLimits;
+use tenure_api::trial_runner::TrialLimits;
 use tenure_codec::record::Position;
 use tenure_config::RawConfig;
 use tenure_document::{

@@ -49,7 +49,7 @@ pub(super) struct Pool {
     pub(super) address: Address,
     pub(super) world: Arc<dyn World>,
     pub(super) rejected: RejectedHistory,
-    pub(super) usage: crate::own_tables::usage::UsageLog,
+    pub(super) usage: crate::usage_log::UsageLog,
     /// Whether it was logged that `tenure_rejected` has no column for originals.
     pub(super) warned_about_originals: AtomicBool,
     account: Account,

@@ -21,7 +21,7 @@ use super::{
     table::{Layout, Shape},
     usage,
 };
-use crate::own_tables::usage::{Counts, today};
+use crate::usage_log::{Counts, today};
 
 /// The room that a request needs besides one row and the names of its columns.
 const REQUEST_OVERHEAD_BYTES: usize = 64;

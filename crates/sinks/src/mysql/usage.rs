@@ -1,4 +1,4 @@
-//! The table `tenure_usage` in MySQL. See [`crate::own_tables::usage`].
+//! The table `tenure_usage` in MySQL. See [`crate::usage_log`].
 
 use tenure_pipeline::sink::{archive::DailyUsage, nonce_rng};
 use tracing::debug;
@@ -10,7 +10,7 @@ use super::{
     sql::literal,
     table::ensure,
 };
-use crate::own_tables::usage::{MALFORMED, SELECT_UNFOLDED, UPKEEP_TIMEOUT, Upkeep, folded, sum};
+use crate::usage_log::{MALFORMED, SELECT_UNFOLDED, UPKEEP_TIMEOUT, Upkeep, folded, sum};
 
 const COLUMNS: &str = "id bigint NOT NULL PRIMARY KEY, day varbinary(10) NOT NULL, counts longblob NOT NULL";
 /// Statements that change nothing, and fail if the user lacks a privilege.

@@ -2,7 +2,6 @@
 
 pub(crate) mod gaps;
 pub(crate) mod rejected;
-pub(crate) mod usage;
 
 use tenure_document::{id::FlowId, token::Token};
 use tenure_flow_rules::gap::SinkTime;

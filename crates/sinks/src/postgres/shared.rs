@@ -31,8 +31,8 @@ use super::{
 };
 use crate::{
     budget::{Account, Budgets, Lease, NO_SLOT, Usage},
-    own_tables::usage::UsageLog,
     retention::RejectedHistory,
+    usage_log::UsageLog,
 };
 
 /// How long a claim or batch waits for a lock before the blocking transactions are terminated.

@@ -1,4 +1,4 @@
-//! The table `tenure_usage` in PostgreSQL. See [`crate::own_tables::usage`].
+//! The table `tenure_usage` in PostgreSQL. See [`crate::usage_log`].
 //!
 //! The table is created apart from Tenure's other tables, because flows must run even if their role may not create it.
 
@@ -16,7 +16,7 @@ use super::{
     shared::{Shared, for_writer},
     sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL},
 };
-use crate::own_tables::usage::{MALFORMED, SELECT_UNFOLDED, UPKEEP_TIMEOUT, Upkeep, folded, sum, today};
+use crate::usage_log::{MALFORMED, SELECT_UNFOLDED, UPKEEP_TIMEOUT, Upkeep, folded, sum, today};
 
 /// Most rows exist for only a few seconds, so they are neither compressed nor moved out of line. Every role gets the
 /// privileges that it has on the fence table. An existing table is not locked, because every commit writes to it.

@@ -46,7 +46,7 @@ use super::{
     table::{Layout, LoadMethod},
     usage,
 };
-use crate::own_tables::usage::Counts;
+use crate::usage_log::Counts;
 
 /// Lock timeout for a transaction with several tables. It is short, so that a locked table does not delay the others.
 /// The rows for the locked table are then retried separately.

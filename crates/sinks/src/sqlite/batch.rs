@@ -28,7 +28,7 @@ use super::{
     table::{Layout, Table, ensure_own, has_own},
     usage,
 };
-use crate::{own_tables::usage::Counts, retention::RejectedHistory};
+use crate::{retention::RejectedHistory, usage_log::Counts};
 
 /// Cached information about the tables in the database file.
 pub(super) struct Tables {

@@ -1,10 +1,10 @@
-//! The table `tenure_usage` in SQLite. See [`crate::own_tables::usage`].
+//! The table `tenure_usage` in SQLite. See [`crate::usage_log`].
 
 use rusqlite::{Connection, Params, ffi, params};
 use tenure_pipeline::sink::archive::DailyUsage;
 
 use super::fault::sqlite_error;
-use crate::own_tables::usage::{MALFORMED, MIN_FOLD_COMMITS, add_row, folded};
+use crate::usage_log::{MALFORMED, MIN_FOLD_COMMITS, add_row, folded};
 
 const CREATE_TABLE: &str =
     "CREATE TABLE IF NOT EXISTS tenure_usage (id INTEGER PRIMARY KEY, day TEXT NOT NULL, counts TEXT NOT NULL)";

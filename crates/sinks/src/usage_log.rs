@@ -17,8 +17,10 @@ use tenure_pipeline::{
 };
 use time::UtcDateTime;
 
-use super::OwnRow;
-use crate::load::{Load, OwnLoad};
+use crate::{
+    load::{Load, OwnLoad},
+    own_tables::OwnRow,
+};
 
 /// Query for the rows that a fold replaces. The limit keeps a fold short.
 pub(crate) const SELECT_UNFOLDED: &str = "SELECT day, counts, id FROM tenure_usage
