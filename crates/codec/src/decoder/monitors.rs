@@ -21,19 +21,20 @@ pub(super) struct Monitors {
     numbering: Option<Box<Numbering>>,
     times: Option<Box<RecordTimes>>,
     /// The position with which the next row is compared, if that row is sampled.
-    before_sample: Option<Position>,
-    /// Whether records have positions, and no declared order protects the table against a replay.
-    may_go_back: bool,
+    before_sample: Option<Box<Position>>,
     /// Present until the first positions after a gap have been recorded.
     pub(super) opening: Option<Box<Opening>>,
 }
 
+/// True if records have positions, and no declared order protects the table against a replay.
+fn may_go_back(spec: &Spec) -> bool {
+    spec.codec.position().is_some_and(|it| !it.increases() && !it.is_cursor())
+}
+
 impl Monitors {
     pub(super) fn new(spec: &Spec, stored: Option<&Position>) -> Box<Monitors> {
-        let may_go_back = spec.codec.position().is_some_and(|it| !it.increases() && !it.is_cursor());
         Box::new(Monitors {
-            before_sample: stored.filter(|_| may_go_back).cloned(),
-            may_go_back,
+            before_sample: stored.filter(|_| may_go_back(spec)).cloned().map(Box::new),
             data: DataMonitor::default(),
             numbering: Numbering::of(spec, stored),
             times: RecordTimes::of(spec),
@@ -48,7 +49,7 @@ impl Monitors {
             numbering.note(mark, is_kept);
         }
         if self.before_sample.take_if(|_| is_kept).is_some_and(|before| mark.compare(&before) == Some(Ordering::Less)) {
-            self.data.drift.note_lower_position();
+            self.data.drift.get_or_insert_default().note_lower_position();
         }
     }
 
@@ -129,17 +130,20 @@ impl FrameDecoder {
     }
 
     /// Samples the batch that is about to be written, at the time `unix_millis`. Returns false if it is not sampled.
-    pub fn sample(&mut self, batch: &Batch, unix_millis: impl FnOnce() -> i64) -> bool {
+    pub fn sample(&mut self, batch: &Batch, spec: &Spec, unix_millis: impl FnOnce() -> i64) -> bool {
         let monitors = &mut *self.records.monitors;
-        let Some(last) = batch.rows.len().checked_sub(1).filter(|_| monitors.data.drift.takes_sample()) else {
+        let Some(last) =
+            batch.rows.len().checked_sub(1).filter(|_| monitors.data.drift.get_or_insert_default().takes_sample())
+        else {
             return false;
         };
         let clock = unix_millis();
         for (column, cell) in batch.rows.row(last).iter().enumerate() {
             let time = text_of(cell).and_then(timestamp::unix_millis);
-            time.into_iter().for_each(|time| monitors.data.drift.note_time(column, time, clock));
+            time.into_iter()
+                .for_each(|time| monitors.data.drift.get_or_insert_default().note_time(column, time, clock));
         }
-        monitors.before_sample = batch.position.as_ref().filter(|_| monitors.may_go_back).cloned();
+        monitors.before_sample = batch.position.as_ref().filter(|_| may_go_back(spec)).cloned().map(Box::new);
         true
     }
 

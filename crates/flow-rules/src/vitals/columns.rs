@@ -41,7 +41,7 @@ pub struct ColumnFill {
     /// Whether the rows so far are a long run.
     is_established: bool,
     /// The hashes of the names in the columns' pointers and in the first records, until `is_established` is set.
-    known_names: Vec<u16>,
+    known_names: Box<[u16]>,
     /// Empty until a row has had a NULL.
     columns: Box<[ColumnNulls]>,
 }
@@ -136,7 +136,7 @@ impl ColumnFill {
     fn learn(&mut self, names: impl Iterator<Item = u16>) {
         for name in names {
             if self.known_names.len() < MAX_FIELD_NAMES && !self.known_names.contains(&name) {
-                self.known_names.push(name);
+                self.known_names = [&self.known_names[..], &[name]].concat().into();
             }
         }
     }
@@ -149,7 +149,7 @@ impl ColumnFill {
         }
         let lasted = now.since(self.first_check);
         if !self.is_established && min_period(self.rows).is_some_and(|period| lasted >= period) {
-            (self.is_established, self.known_names) = (true, Vec::new());
+            (self.is_established, self.known_names) = (true, Box::default());
         }
         for column in self.columns.iter_mut().filter(|column| column.run > 0) {
             column.since.get_or_insert(now);

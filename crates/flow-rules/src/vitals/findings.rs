@@ -19,8 +19,8 @@ const MAX_LISTED_COLUMNS: usize = 10;
 pub struct DataMonitor {
     /// Receives every row.
     pub columns: ColumnFill,
-    /// Receives samples of the rows.
-    pub drift: Box<DriftWatch>,
+    /// Receives samples of the rows, once the flow has any.
+    pub drift: Option<Box<DriftWatch>>,
     /// The recently skipped numbers, and the time until which they are reported.
     skipped: Option<Box<(SkippedNumbers, Moment)>>,
     lag: Option<Box<LagWatch>>,
@@ -56,7 +56,7 @@ impl DataMonitor {
     /// flow declares consecutive numbers, but its positions are not integers.
     pub fn findings(&self, has_other_positions: bool) -> Option<DataFindings> {
         let findings = DataFindings {
-            drift: self.drift.drift(),
+            drift: self.drift.as_ref().map_or(Drift::NONE, |watch| watch.drift()),
             emptied: self.columns.emptied(),
             never_filled: self.columns.never_filled(),
             skipped: self.skipped.as_deref().copied(),
