@@ -57,18 +57,32 @@ impl fmt::Display for Token {
 /// process has a different value, so a sink can tell two processes apart even if both were given the same fencing
 /// token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
+#[serde(from = "u128", into = "u128")]
+// The alignment of 16 bytes would add padding to every value that a flow keeps.
+#[repr(C, packed(8))]
 pub struct Holder(pub u128);
+
+impl From<u128> for Holder {
+    fn from(number: u128) -> Holder {
+        Holder(number)
+    }
+}
+
+impl From<Holder> for u128 {
+    fn from(holder: Holder) -> u128 {
+        holder.0
+    }
+}
 
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
+        write!(f, "{:032x}", { self.0 })
     }
 }
 
 impl fmt::Debug for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
+        write!(f, "{:032x}", { self.0 })
     }
 }
 

@@ -99,7 +99,7 @@ pub trait SinkStatus: Send + Sync {
 pub type OnPhase = Arc<dyn Fn(PipelinePhase) + Send + Sync>;
 
 /// Receives what the gap ledger knows. It can outlive its gauge, because a run may end before the ledger is read.
-pub type RecallSlot = OnceLock<Recalled>;
+pub type RecallSlot = OnceLock<Box<Recalled>>;
 
 /// What the gap ledger knew about a flow's earlier runs when the current run had claimed its fence. The ages can exceed
 /// the uptime of the node, so they are not expressed as moments.
@@ -224,7 +224,7 @@ impl Gauge {
     /// Returns what the gap ledger knows about the flow's earlier runs. It arrives shortly after the claim, and only if
     /// the sink has a ledger.
     pub fn recalled(&self) -> Option<Recalled> {
-        self.recalled.get().copied()
+        self.recalled.get().map(|recalled| **recalled)
     }
 
     /// Returns the place where the value of [`Gauge::recalled`] arrives.

@@ -12,7 +12,7 @@ const MAX_GREETING_MESSAGES: u8 = MAX_GREETING_RECORDS as u8;
 pub(super) struct Observer {
     symptom: Option<Box<Symptom>>,
     /// The start of this connection's latest message. It is kept only if the message may be an error message.
-    last_message: Vec<u8>,
+    last_message: Box<[u8]>,
     /// The number of messages received on this connection. Counting stops at [`MAX_GREETING_MESSAGES`] + 1.
     messages: u8,
     has_good_records: bool,
@@ -20,7 +20,7 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) fn reconnect(&mut self) {
-        (self.last_message, self.messages) = (Vec::new(), 0);
+        (self.last_message, self.messages) = (Box::default(), 0);
     }
 
     /// Notes that a message was read. `has_position` is true if the message contained a record with a position. Such a
@@ -28,9 +28,10 @@ impl Observer {
     pub(super) fn message(&mut self, bytes: &[u8], has_position: bool, is_good: bool) {
         self.messages = (self.messages + 1).min(MAX_GREETING_MESSAGES + 1);
         let may_be_error = !has_position && (!is_good || self.is_in_greeting());
-        self.last_message.clear();
         if may_be_error {
-            self.last_message.extend(&bytes[..bytes.len().min(MAX_SAMPLE_BYTES + 1)]);
+            self.last_message = bytes[..bytes.len().min(MAX_SAMPLE_BYTES + 1)].into();
+        } else if !self.last_message.is_empty() {
+            self.last_message = Box::default();
         }
     }
 

@@ -23,21 +23,14 @@ pub const MAX_BUFFERED_BYTES: usize = 256 * 1024 * 1024;
 
 /// Tracks the memory used by a node's buffered records. Clones share the same budget.
 #[derive(Clone, Debug)]
-pub struct MemoryBudget {
-    usage: Arc<Usage>,
-    limit: usize,
-    between_attempts: Arc<BetweenAttempts>,
-}
+pub struct MemoryBudget(Arc<SharedBudget>);
 
 #[derive(Debug, Default)]
-struct Usage {
+struct SharedBudget {
+    limit: usize,
     held: AtomicUsize,
     /// The number of running flows whose batches become files.
     file_flows: AtomicUsize,
-}
-
-#[derive(Debug, Default)]
-struct BetweenAttempts {
     /// For each flow whose last batch failed, the batch size with which it restarts.
     windows: Mutex<HashMap<FlowId, FirstWindow>>,
     carry_overs: CarryOvers,
@@ -63,37 +56,37 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// Creates a budget with the given limit in bytes.
     pub fn of(limit: usize) -> MemoryBudget {
-        MemoryBudget { usage: Arc::default(), limit, between_attempts: Arc::default() }
+        MemoryBudget(Arc::new(SharedBudget { limit, ..SharedBudget::default() }))
     }
 
     /// Returns the number of bytes currently in use.
     pub fn held(&self) -> usize {
-        self.usage.held.load(Ordering::Relaxed)
+        self.0.held.load(Ordering::Relaxed)
     }
 
     /// Returns true if the budget is exhausted. Flows that have buffered records must then stop reading. A flow with an
     /// empty buffer may still read, so that every flow keeps making some progress.
     pub fn is_exhausted(&self) -> bool {
-        self.held() >= self.limit
+        self.held() >= self.0.limit
     }
 
     /// Sets the batch size that the flow uses when it next starts. This is called after a batch has failed, because a
     /// batch of the same size might fail on every retry.
     pub(super) fn set_window(&self, flow: &FlowId, window: FirstWindow) {
-        self.between_attempts.windows.lock().insert(flow.clone(), window);
+        self.0.windows.lock().insert(flow.clone(), window);
     }
 
     /// Returns the batch size that the flow must start with, if one has been set.
     pub(super) fn take_window(&self, flow: &FlowId) -> Option<FirstWindow> {
-        self.between_attempts.windows.lock().remove(flow)
+        self.0.windows.lock().remove(flow)
     }
 
     pub(super) fn carry_overs(&self) -> &CarryOvers {
-        &self.between_attempts.carry_overs
+        &self.0.carry_overs
     }
 
     pub(crate) fn commits(&self) -> &Arc<Commits> {
-        &self.between_attempts.commits
+        &self.0.commits
     }
 
     /// Creates one flow's share of the budget, initially zero bytes.
@@ -103,7 +96,7 @@ impl MemoryBudget {
 
     /// Creates the share of a flow whose batches become files.
     pub(super) fn file_share(&self) -> Share {
-        self.usage.file_flows.fetch_add(1, Ordering::Relaxed);
+        self.0.file_flows.fetch_add(1, Ordering::Relaxed);
         Share { memory: self.clone(), held: 0, is_for_files: true }
     }
 }
@@ -120,20 +113,20 @@ impl Share {
     /// Sets the number of bytes that the flow currently buffers.
     pub fn set(&mut self, bytes: usize) {
         // With wrapping arithmetic, adding the difference is also correct when the difference is negative.
-        self.memory.usage.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
+        self.memory.0.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
         self.held = bytes;
     }
 
     /// See [`BufferUse::is_file_full`].
     pub(super) fn is_file_full(&self, bytes: usize, uploading: usize) -> bool {
-        let file_flows = self.memory.usage.file_flows.load(Ordering::Relaxed);
-        BufferUse { held: self.memory.held(), limit: self.memory.limit, file_flows }.is_file_full(bytes, uploading)
+        let file_flows = self.memory.0.file_flows.load(Ordering::Relaxed);
+        BufferUse { held: self.memory.held(), limit: self.memory.0.limit, file_flows }.is_file_full(bytes, uploading)
     }
 
     /// Returns true if there is enough free memory to read ahead. Reading ahead stops once a quarter of the budget is
     /// in use. This keeps flows with an unavailable sink from using up the memory that other flows need.
     pub fn may_read_ahead(&self) -> bool {
-        self.memory.held() < self.memory.limit / 4
+        self.memory.held() < self.memory.0.limit / 4
     }
 
     /// Returns true if the node's whole budget is used up. See [`MemoryBudget::is_exhausted`].
@@ -145,7 +138,7 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         self.set(0);
-        self.memory.usage.file_flows.fetch_sub(self.is_for_files.into(), Ordering::Relaxed);
+        self.memory.0.file_flows.fetch_sub(self.is_for_files.into(), Ordering::Relaxed);
     }
 }
 

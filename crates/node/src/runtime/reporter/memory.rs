@@ -88,7 +88,7 @@ impl Remembered {
             self.recall = None;
             return false;
         }
-        let earlier = self.recall.as_ref().and_then(|slot| slot.get().copied());
+        let earlier = self.recall.as_ref().and_then(|slot| slot.get().map(|recalled| **recalled));
         earlier.or_else(|| gauge?.recalled()).is_some_and(|recalled| self.memory.note_ledger(ledger_facts(recalled)))
     }
 }

@@ -432,7 +432,7 @@ fn the_last_commit_time_of_a_flow_is_still_reported_after_its_pipeline_ends() {
     node.run(SWEEP_INTERVAL, &mut [&mut link]);
     let last_commit_age = Some(Duration::from_secs(3600));
     let recalled = Recalled { at: node.now, last_commit_age, kind: GapKind::Failure, gap_age: None };
-    slot.upgrade().unwrap().set(recalled).unwrap();
+    slot.upgrade().unwrap().set(Box::new(recalled)).unwrap();
     node.run(SWEEP_INTERVAL, &mut [&mut link]);
     assert_eq!(link.facts.last().unwrap().last_commit_ms, Some(3_601_000));
 }

@@ -439,7 +439,7 @@ impl Ledger {
                 LedgerJob::Record(token, event, ..) => gap::record(gaps, flow, *token, event, clock),
                 LedgerJob::Recall(slot) => {
                     if let Some((slot, gap)) = slot.upgrade().zip(gaps.last()) {
-                        slot.get_or_init(|| Recalled::of(gap, clock));
+                        slot.get_or_init(|| Box::new(Recalled::of(gap, clock)));
                     }
                 }
             }
