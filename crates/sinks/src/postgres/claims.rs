@@ -438,6 +438,21 @@ async fn open(shared: &Shared, usage: Usage) -> Result<Lease<Session>, Reason> {
 }
 
 async fn check_tables(shared: &Shared, session: &Session) -> Result<(), Reason> {
+    // This comes first, because creating the missing objects replaces the evidence.
+    match super::packed::lacks_positions(session).await {
+        Ok(false) => (),
+        Ok(true) => {
+            return Err(shared.sink_error(
+                "tenure_flow_fence was restored without the tenure_packed_* tables, so its positions can be two minutes \
+                 old, and flows would store those records twice; restore those tables too, or run the SQL from \
+                 `tenure schema sink postgres` to continue without them",
+            ));
+        }
+        Err(error) if super::usage::is_transient(&error) => return Err(unreachable(&shared.address, &error)),
+        Err(error) => {
+            return Err(shared.sink_error(&format!("cannot read tenure_flow_fence: {}", error_message(&error))));
+        }
+    }
     fence::ensure(&session.client).await.map_err(|error| match error_class(&error) {
         ErrorClass::Lost | ErrorClass::Server => unreachable(&shared.address, &error),
         _ => {

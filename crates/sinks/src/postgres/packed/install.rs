@@ -47,6 +47,12 @@ const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted, enab
 /// Query that returns a row if packed commits have ever been used with the fence table's schema.
 const SELECT_SLOTS_TABLE: &str = "SELECT FROM pg_class fence JOIN pg_class slots USING (relnamespace)
     WHERE fence.oid = to_regclass('tenure_flow_fence') AND slots.relname = 'tenure_packed_slots'";
+/// Query that returns a row if the fence table's comment refers to tables that do not exist.
+const SELECT_INCOMPLETE: &str = "SELECT FROM pg_class fence
+    WHERE fence.oid = to_regclass('tenure_flow_fence') AND strpos(obj_description(fence.oid, 'pg_class'), 'tenure_packed_*') > 0
+      AND (SELECT count(*) < 2 FROM pg_class WHERE relnamespace = fence.relnamespace
+              AND relname IN ('tenure_packed_slots', 'tenure_packed_entries'))";
+const SELECT_ANY_BATCH: &str = "SELECT FROM tenure_flow_fence WHERE seq > 0 LIMIT 1";
 const SELECT_ANY_SLOT: &str = "SELECT FROM tenure_packed_slots WHERE revoked_after IS NULL LIMIT 1";
 
 /// Retires writers until no flow has a slot. It fails like a lock timeout if that takes too many attempts.
@@ -180,6 +186,12 @@ impl Packing {
     pub(in crate::postgres) fn installation_error(&self) -> Option<String> {
         self.status.lock().failure.as_ref().map(|(_, error)| error.clone())
     }
+}
+
+/// Returns whether the fences were restored without the tables that had their latest positions.
+pub(in crate::postgres) async fn lacks_positions(session: &Session) -> Result<bool, Error> {
+    Ok(!session.query(SELECT_INCOMPLETE, &[]).await?.is_empty()
+        && !session.query(SELECT_ANY_BATCH, &[]).await?.is_empty())
 }
 
 /// Returns whether the table of slots exists, although no trigger would revoke a slot.

@@ -14,7 +14,7 @@ use tenure_sink_rules::packing::Packer;
 use self::install::Status;
 pub(super) use self::{
     commit::{STATEMENTS, Turn, is_abandoned},
-    install::script,
+    install::{lacks_positions, script},
 };
 
 /// The view that has the columns of the fence table, and includes the entries that are not folded yet.

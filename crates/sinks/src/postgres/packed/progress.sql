@@ -16,6 +16,9 @@ SELECT f.flow, f.lineage, f.epoch, f.attempt, f.holder, coalesce(e.seq, f.seq) A
 
 COMMENT ON VIEW tenure_flow_progress IS 'The rows of tenure_flow_fence, with the latest batch of each flow that packs its commits. Safe to read. Format version 2.';
 
+-- A dump of the fence table includes this comment, which shows whether the other tables are missing in a restored copy.
+COMMENT ON TABLE tenure_flow_fence IS 'One row per Tenure flow: who may write (lineage, epoch, attempt, holder), and its position. Incomplete without the tenure_packed_* tables; read tenure_flow_progress.';
+
 -- Copies the latest entry of each flow in one bucket to the flow's fence, and deletes the bucket's entries.
 CREATE OR REPLACE FUNCTION tenure_packed_fold_v1(w bigint, b bigint) RETURNS void LANGUAGE plpgsql
 SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET jit = off

@@ -218,6 +218,25 @@ async fn a_flow_resumes_from_its_packed_position_in_a_restored_dump_with_or_with
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dump_without_the_packed_tables_is_refused_until_the_operator_accepts_the_old_positions() {
+    let (db, node) = (Db::new().packed(), sinks("a/1"));
+    let flow = first_claim(db.handle(&node, "f")).await;
+    prevent_folds(&db);
+    write_each(&flow, 1..=3).await;
+    for options in [&["-t", "t", "-t", "tenure_flow_fence"][..], &["-T", "tenure_packed_*"]] {
+        for is_packed in [false, true] {
+            let (copy, node) = (Db::at(&server().restored_copy(&db.url, options)), sinks("b/2"));
+            let copy = if is_packed { copy.packed() } else { copy };
+            let (sink, grant) = (copy.handle(&node, "f"), grant("f", 2, 2));
+            let Err(ClaimError::Failed(reason)) = sink.claim(&grant).await else { panic!("{options:?} is accepted") };
+            assert!(reason.code == Code::SinkRefuses && reason.detail.contains("restored without"), "{reason:?}");
+            copy.sql(&tenure_sinks::postgres::schema("postgres"));
+            assert_eq!(sink.claim(&grant).await, claimed(1, Some("1")), "{options:?}, packed: {is_packed}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_role_that_cannot_repair_the_triggers_is_refused_until_the_owner_has_repaired_them() {
     let (drop, disable) =
         ("DROP TRIGGER tenure_packed_revoke ON tenure_flow_fence", "ALTER TABLE tenure_flow_fence DISABLE TRIGGER ALL");
