@@ -7,5 +7,6 @@ codec: { ndjson: { position: { at: /seq, order: increasing } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: trades
     columns: { symbol: /symbol, seq: { at: /seq, type: bigint }, price: { at: /price, type: numeric } }

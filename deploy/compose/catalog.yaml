@@ -12,5 +12,6 @@ flow:
   sink:
     postgres:
       url: { env: PG_URL }
+      commits: packed
       table: trades
       columns: { symbol: /symbol, seq: { at: /seq, type: bigint }, price: { at: /price, type: numeric } }

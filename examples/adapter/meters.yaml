@@ -17,6 +17,7 @@ flow:
   sink:
     postgres:
       url: { env: PG_URL }
+      commits: packed
       table: readings
       columns:
         meter: { param: meter, type: integer }

@@ -13,6 +13,7 @@ codec:
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: aircraft_messages
     columns:
       # The date and the time are two fields, in the receiver's time zone. Tenure reads them as UTC, so run the receiver

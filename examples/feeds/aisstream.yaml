@@ -12,6 +12,7 @@ codec: { ndjson: { where: { /MessageType: PositionReport } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: ship_positions
     columns:
       # The time looks like `2026-03-14 09:26:53.318353 +0000 UTC`, which PostgreSQL cannot parse by itself.

@@ -18,6 +18,7 @@ codec: { ndjson: { each: "", where: { /T: t } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: alpaca_trades
     columns:
       id: { at: /i, type: bigint }

@@ -26,6 +26,7 @@ codec:
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: aprs_packets
     columns:
       # Most packets have no time of their own.

@@ -20,6 +20,7 @@ codec: { ndjson: { each: [/mc, /rc], where: { ^/op: mcm, ^/ct: [null, SUB_IMAGE]
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: betfair_prices
     columns:
       published: { at: ^/pt, type: bigint }

@@ -9,6 +9,7 @@ codec: { ndjson: { where: { /e: trade }, position: { at: /t, order: increasing }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: binance_trades
     columns:
       id: { at: /t, type: bigint }

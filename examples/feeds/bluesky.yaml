@@ -15,6 +15,7 @@ codec:
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: bluesky_posts
     columns:
       seen_at: { at: /time_us, type: timestamptz, epoch: us }

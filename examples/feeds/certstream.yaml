@@ -10,6 +10,7 @@ codec: { ndjson: { where: { /message_type: certificate_update } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: certificates
     columns:
       seen_at: { at: /data/seen, type: timestamptz, epoch: s }

@@ -25,6 +25,7 @@ codec: { ndjson: { each: /changes } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: coinbase_book_changes
     columns:
       # Each change is an array of side, price and size. The time is in the enclosing message.

@@ -12,6 +12,7 @@ codec: { ndjson: { where: { /type: [match, last_match] } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: coinbase_trades
     on_conflict: skip
     columns:

@@ -11,6 +11,7 @@ codec: { ndjson: { position: { at: /event/timepoint, order: increasing } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: company_changes
     columns:
       timepoint: { at: /event/timepoint, type: bigint }

@@ -25,6 +25,7 @@ codec: { ndjson: { each: /params/data, where: { /instrument_name: BTC-PERPETUAL 
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: deribit_trades
     columns:
       seq: { at: /trade_seq, type: bigint }

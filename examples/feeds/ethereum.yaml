@@ -11,6 +11,7 @@ codec: { ndjson: { where: { /method: eth_subscription } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: blocks
     on_conflict: skip
     columns:

@@ -17,6 +17,7 @@ codec: { ndjson: { where: { /type: position }, position: { at: /pitr, order: inc
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: flight_positions
     columns:
       reported_at: { at: /clock, type: timestamptz, epoch: s }

@@ -14,6 +14,7 @@ codec: { ndjson: { each: /tick/data, position: { at: /tradeId, order: increasing
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: htx_trades
     columns:
       id: { at: /tradeId, type: bigint }

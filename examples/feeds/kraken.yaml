@@ -14,6 +14,7 @@ codec: { ndjson: { each: /data, where: { ^/channel: trade }, position: { at: /tr
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: kraken_trades
     columns:
       id: { at: /trade_id, type: bigint }

@@ -15,6 +15,7 @@ codec: { ndjson: { each: "", where: { /ev: T } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: stock_trades
     columns:
       seq: { at: /q, type: bigint }

@@ -16,6 +16,7 @@ codec:
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: mastodon_posts
     columns:
       # The API defines IDs as strings, although Mastodon's own are numbers.

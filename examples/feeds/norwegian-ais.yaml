@@ -20,6 +20,7 @@ codec:
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: ais_sentences
     columns:
       seen_at: { at: /time, type: timestamptz, epoch: s }

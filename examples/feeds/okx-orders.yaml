@@ -23,6 +23,7 @@ codec: { ndjson: { each: /data } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: okx_orders
     # OKX sends an empty string for a missing value, such as the fill price of an open order.
     empty_as_null: true

@@ -14,6 +14,7 @@ codec: { ndjson: { each: /data, position: { at: /tradeId, order: increasing } } 
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: okx_trades
     columns:
       id: { at: /tradeId, type: bigint }

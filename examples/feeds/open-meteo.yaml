@@ -9,6 +9,7 @@ codec: { ndjson: { each: [/hourly/time] } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: forecast
     key: [hour]
     on_conflict: update

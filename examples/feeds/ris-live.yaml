@@ -13,6 +13,7 @@ codec: { ndjson: { where: { /type: ris_message } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: bgp_updates
     columns:
       # The time is in seconds, with a fraction.

@@ -12,6 +12,7 @@ codec: { ndjson: { each: [/data, /gps], position: ^/pagination/endCursor } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: vehicle_positions
     columns:
       vehicle: ../id

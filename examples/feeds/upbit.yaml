@@ -9,6 +9,7 @@ codec: { ndjson: { where: { /type: trade } } }
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: upbit_trades
     columns:
       id: { at: /sequential_id, type: bigint }

@@ -17,6 +17,7 @@ codec:
 sink:
   postgres:
     url: { env: PG_URL }
+    commits: packed
     table: wikipedia_edits
     on_conflict: skip
     columns:

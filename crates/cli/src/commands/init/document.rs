@@ -283,7 +283,7 @@ fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>, key: &[String]) -> Vec<
         table.insert_str(0, "feed_");
     }
     let mut lines = vec![
-        "# For PostgreSQL, replace `sqlite` with `postgres`, and `path` with `url: { env: PG_URL }`.".to_owned(),
+        "# For PostgreSQL, replace `sqlite` with `postgres`, and `path` with `url: { env: PG_URL }` and `commits: packed`.".to_owned(),
         "path: feeds.db".to_owned(),
         format!("table: {}", scalar(&table)),
         "columns:".to_owned(),
