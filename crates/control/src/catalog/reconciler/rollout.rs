@@ -132,12 +132,14 @@ impl Reader {
         }));
         // Busy feeds go first, because they show soonest what the change does. Quiet feeds cannot show it at all.
         // Among them, each set of changed fields takes its turn, so that a change of only a few flows is tested early.
+        // Changes of rows are not mixed, because one good change would let a wave of bad ones pass.
         let mut turns = BTreeMap::new();
         waiting.sort_by_cached_key(|(id, fields)| {
             let interval =
                 (case.known.output)(id).and_then(|it| it.interval(&case.known.state.flows[*id].value.document));
             let interval = interval.map_or(Duration::MAX, |interval| interval.max(FAST_FEED_INTERVAL));
-            (interval, *turns.entry((interval, *fields)).and_modify(|turn| *turn += 1).or_insert(0_usize))
+            let turn = turns.entry((interval, *fields)).and_modify(|turn| *turn += 1).or_insert(0_usize);
+            (interval, (kind != WaveKind::Rows).then_some(*turn))
         });
         let continued = passed.map(|last| {
             let size = waves::size_after(last, case.catalog.modified);
