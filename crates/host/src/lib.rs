@@ -9,7 +9,7 @@ pub mod data_dir;
 pub mod engine;
 pub mod hosted;
 pub mod journal;
-pub mod notify;
+mod notify;
 mod recipients;
 mod restore_times;
 pub mod spool_dir;
