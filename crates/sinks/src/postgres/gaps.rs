@@ -28,7 +28,7 @@ use crate::own_tables::{
     gaps::{COLUMNS, GapField, KEY_COLUMNS, NEWEST_FIRST, OLDEST_FIRST, column_list, read},
 };
 
-/// The page of the manual that has the SQL to create the table and to grant its privileges.
+/// Tells the user how to create the table and to grant its privileges.
 const REMEDY: &str = "run the SQL from `tenure schema sink postgres`";
 
 /// Key of the advisory lock that is held while the table is created. It differs from the key for the other tables, so

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::usage_log::{MALFORMED, SELECT_UNFOLDED, UPKEEP_TIMEOUT, Upkeep, folded, sum, today};
 
-/// Most rows exist for only a few seconds, so they are neither compressed nor moved out of line. Every role gets the
+/// Most rows exist for only a few seconds, so a row that fits in a page is stored as it is. Every role gets the
 /// privileges that it has on the fence table. An existing table is not locked, because every commit writes to it.
 pub(super) const TABLE: &str = r#"
 DO $tenure$
