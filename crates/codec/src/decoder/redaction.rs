@@ -26,6 +26,8 @@ use super::{
 const MAX_GROWTH_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of strings with JSON inside each other.
 const MAX_EMBEDDED_LEVELS: u8 = 4;
+const NOT_CONVERTED: &str =
+    "it cannot be converted to JSON; to see why, run `tenure try` with a copy of the document that has no `redact`";
 
 /// Applies the `redact` setting of a flow.
 #[derive(Debug)]
@@ -110,7 +112,8 @@ impl FieldRedactor {
         let without_bytes = |defect| Frame { bytes: Cow::Borrowed(&[]), defect };
         let decoded = charset.decode(&frame.bytes);
         let text = match (&frame.defect, &decoded) {
-            (Some(FrameDefect::Unconverted(error)), _) => return without_bytes(unreadable(error)),
+            // A converter's error can quote any part of the message, such as text that was mistaken for a tag.
+            (Some(FrameDefect::Unconverted(_)), _) => return without_bytes(unreadable(NOT_CONVERTED)),
             (None, Err(error)) => return without_bytes(unreadable(error)),
             (None, Ok(text)) => text,
             (Some(_), Ok(text)) if !self.is_binary => text,

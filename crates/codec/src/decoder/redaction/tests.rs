@@ -63,6 +63,16 @@ fn the_unreadable_part_of_a_message_is_not_kept() {
 }
 
 #[test]
+fn the_error_of_a_converter_is_not_kept() {
+    let splitter =
+        FrameSplitter::new(&table(&json!({ "decode": "xml", "redact": { "remove": ["/e"] } }), &json!({ "raw": "" })));
+    let defect = FrameDefect::Unconverted("expected `</secret>`, but `</e>` was found".into());
+    let frame = splitter.defective(b"<e><secret></e>".into(), defect);
+    let Some(FrameDefect::Undecodable(error)) = frame.defect else { panic!("{frame:?}") };
+    assert!(frame.bytes.is_empty() && error.contains("cannot be converted") && !error.contains("secret"), "{error}");
+}
+
+#[test]
 fn the_prefix_and_the_charset_of_a_message_are_kept() {
     let mut prefixed = splitter(json!({ "prefix": "42" }), &["/e"], &[]);
     assert_eq!(redacted(&mut prefixed, r#"42["a",{"e":1}]"#), (r#"42["a",{}]"#.to_owned(), true));

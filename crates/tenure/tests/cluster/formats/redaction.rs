@@ -76,7 +76,9 @@ async fn a_redacted_value_appears_in_no_table_spool_file_log_or_tail() {
 async fn xml_is_redacted_after_its_conversion_and_is_not_kept_if_that_fails() {
     let redact = json!({ "remove": ["/phone"], "hash": ["/email"], "key": { "value": "the key" } });
     let node = Node::running(&flow(ingest(), json!({ "decode": "xml", "redact": redact }), json!({ "raw": "" }))).await;
-    for body in ["<u xmlns:c='c' phone='private-b'><c:email>private-a</c:email></u>", "<u><email>private-c</u>"] {
+    for body in
+        ["<u xmlns:c='c' phone='private-b'><c:email>private-a</c:email></u>", "<u><email><private-c></email></u>"]
+    {
         assert_eq!(node.post(body).await.0, 204);
     }
     assert!(node.rows("raw", 1).await[0].contains(HASH));
