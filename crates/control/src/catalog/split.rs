@@ -8,6 +8,7 @@
 //! - A new item goes to the first part with room, or else to a new part.
 //! - An item that no longer fits, because `max` was lowered, goes to a new part. The reconciler creates flows before it
 //!   changes any, so the new part has the item before the old part loses it.
+//! - A new part does not get the number of a removed one, because the sink still has a position under that ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,12 +21,14 @@ use tenure_document::{
     id::{BadName, FlowId},
 };
 
-use super::BadRow;
+use super::{BadRow, CatalogSync};
 use crate::{cluster_state::ClusterState, store_entry::Flow};
 
 /// The text between a row's ID and the number of a part. The first part has just the row's ID, so that a flow keeps its
 /// position when its catalog starts to use `split`.
 const PART_MARK: &str = ".part";
+/// A higher number comes from an ID that a user has chosen. Counting on from it could use up all numbers.
+const MAX_RETIRED_NUMBER: u32 = 1_000_000_000;
 
 /// Returns the ID of a row's part. Numbers start at 1.
 ///
@@ -67,6 +70,14 @@ pub(super) fn stored_parts<'s>(state: &'s ClusterState, row: &FlowId) -> BTreeMa
     state.flows.get(row).map(|flow| (1, flow)).into_iter().chain(later).map(|(n, flow)| (n, &*flow.value)).collect()
 }
 
+/// Notes the numbers of the parts among the `removed` flows, so that no new part gets them.
+pub(super) fn retire(sync: &mut CatalogSync, removed: &[FlowId], is_split: bool, state: &ClusterState) {
+    // A catalog that no longer has `split` removes a row's later parts, and keeps the first.
+    let parts = removed.iter().filter_map(as_later_part).filter(|(row, _)| is_split || state.flows.contains_key(row));
+    let highest = parts.map(|(_, number)| number).filter(|number| *number <= MAX_RETIRED_NUMBER).max();
+    sync.retired_part = sync.retired_part.max(highest);
+}
+
 /// Returns the flows for a row whose document has the complete list. An empty list has no flows, and a document without
 /// the list stays as it is.
 ///
@@ -81,11 +92,19 @@ pub fn divide(split: &ListSplit, mut row: Document, state: &ClusterState) -> Res
         part.params.insert(split.param.clone(), Param::List(items));
         Ok(part)
     };
-    let parts = assign(split, &items, &stored_parts(state, &row.id));
+    // A row can move between catalogs, so the removals of all of them count.
+    let retired = state.syncs.values().filter_map(|sync| sync.value.retired_part).max().unwrap_or(1);
+    let parts = assign(split, &items, &stored_parts(state, &row.id), retired);
     parts.into_iter().filter(|(_, items)| !items.is_empty()).map(document).collect()
 }
 
-fn assign(split: &ListSplit, items: &[ParamItem], stored: &BTreeMap<u32, &Flow>) -> BTreeMap<u32, Vec<ParamItem>> {
+/// New parts get numbers above `retired`. Only a row that has no parts gets the first one.
+fn assign(
+    split: &ListSplit,
+    items: &[ParamItem],
+    stored: &BTreeMap<u32, &Flow>,
+    retired: u32,
+) -> BTreeMap<u32, Vec<ParamItem>> {
     let max = split.max.max(1) as usize;
     // Items are compared as text, so that an item stays where it is if the list changes 7 to "7".
     let mut unplaced = BTreeMap::from_iter(items.iter().map(|item| (item.to_string(), item)));
@@ -106,7 +125,8 @@ fn assign(split: &ListSplit, items: &[ParamItem], stored: &BTreeMap<u32, &Flow>)
         part.extend(added.by_ref().take(max - part.len()));
     }
     for_new_parts.extend(added);
-    let free = (1..).filter(|number| stored.get(number).is_none_or(|flow| flow.forget && may_wait));
+    let numbers = parts.is_empty().then_some(1).into_iter().chain(retired + 1..);
+    let free = numbers.filter(|number| stored.get(number).is_none_or(|flow| flow.forget && may_wait));
     parts.extend(free.zip(for_new_parts.chunks(max).map(<[_]>::to_vec)));
     parts
 }

@@ -177,6 +177,9 @@ pub struct CatalogSync {
     /// The latest pauses, approvals and results of rollouts, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<Stamped<CatalogAction>>,
+    /// The highest number among the removed parts of rows that `split` has divided. New parts get higher numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retired_part: Option<u32>,
 }
 
 impl CatalogSync {

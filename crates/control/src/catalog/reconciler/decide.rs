@@ -9,6 +9,7 @@ use crate::{
     catalog::{
         CatalogSync, Owner,
         removals::{self, BUCKET_PERIOD},
+        split,
         survey::{is_kept_by, ownership_conflict},
         waves::interrupts,
     },
@@ -52,6 +53,7 @@ impl Reader {
                 (case.known.has_backlog)(id) || self.survey.awaits_first_part(id) || self.survey.is_held(id)
             };
             remove = self.removals.next(&mut sync, policy, must_wait, |due| removable(state, due.iter()).len());
+            split::retire(&mut sync, &remove, case.catalog.value.document.split.is_some(), state);
         }
         let is_at_rest = put.is_empty() && remove.is_empty() && sync == *case.sync;
         (!is_at_rest).then(|| self.commit(put, remove, Some(sync)))

@@ -47,6 +47,9 @@ impl Flows {
     fn settle(&mut self, items: &str, max: u32) -> String {
         let survey = self.survey(Ok(row(items)), Some(max));
         survey.documents().for_each(|document| self.put(document, false));
+        let mut sync = self.0.syncs.remove(&owner().catalog).map(|sync| sync.value).unwrap_or_default();
+        retire(&mut sync, &survey.missing, true, &self.0);
+        self.0.syncs.insert(owner().catalog, Stored::fresh(sync, Revision(1)));
         self.0.flows.retain(|id, _| !survey.missing.contains(id));
         let written = survey.documents().map(|document| format!("{}={}", document.id, items_of(document)));
         Vec::from_iter(written.chain(survey.missing.iter().map(|id| format!("-{id}")))).join(" ")
@@ -72,11 +75,35 @@ fn a_change_of_the_list_affects_only_the_flow_that_has_the_item() {
         ("gacf", 2, "-a.part2"),
         ("gacf", 9, ""),
         ("gacfh", 2, "a=ch"),
-        ("gacfh", 1, "a.part2=a a.part5=h a=c a.part3=f"),
-        ("", 1, "-a -a.part2 -a.part3 -a.part4 -a.part5"),
+        ("gacfh", 1, "a.part5=a a.part6=h a=c a.part3=f"),
+        ("", 1, "-a -a.part3 -a.part4 -a.part5 -a.part6"),
     ] {
         assert_eq!(flows.settle(items, max), expected, "{items} with at most {max}");
     }
+}
+
+#[test]
+fn a_new_flow_does_not_get_the_id_of_a_removed_one() {
+    let mut flows = Flows::default();
+    for (items, expected) in [
+        ("abc", "a=ab a.part2=c"),
+        ("ad", "a=ad -a.part2"),
+        ("adb", "a.part3=b"),
+        ("b", "-a"),
+        ("bef", "a.part4=f a.part3=be"),
+        ("", "-a.part3 -a.part4"),
+        ("ghi", "a=gh a.part5=i"),
+    ] {
+        assert_eq!(flows.settle(items, 2), expected, "{items}");
+    }
+}
+
+#[test]
+fn without_split_only_the_former_parts_of_a_row_retire_their_numbers() {
+    let (mut flows, mut sync) = (Flows::default(), CatalogSync::default());
+    flows.put(&row("a"), false);
+    retire(&mut sync, &["a.part3", "b.part9", "a.part4294967295"].map(|id| FlowId::new(id).unwrap()), false, &flows.0);
+    assert_eq!(sync.retired_part, Some(3));
 }
 
 #[test]
