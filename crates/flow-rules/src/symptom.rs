@@ -24,6 +24,8 @@ pub enum SymptomKind {
     NullRow,
     /// The message has no array at the codec's `each` pointer.
     NoArray,
+    /// A later step of `each`, or a table's own `each`, has found nothing, but another field has similar records.
+    RenamedArray,
     /// The record was filtered out by `where`.
     Filtered,
 }
@@ -55,6 +57,7 @@ impl Symptom {
             (SymptomKind::Filtered, true) => false,
             (_, false) => is_many || is_long,
             (SymptomKind::NoArray, true) => is_long && is_polled,
+            (SymptomKind::RenamedArray, true) => is_long && (is_polled || *count >= MIN_CONSECUTIVE_BAD_RECORDS),
             (SymptomKind::NoPosition | SymptomKind::NullRow, true) => {
                 is_long && *count >= if is_polled { 2 } else { MIN_CONSECUTIVE_BAD_RECORDS }
             }
@@ -75,6 +78,11 @@ impl Symptom {
             SymptomKind::NoArray => {
                 (Code::NoArray, "messages have no array at the codec's `each`, so nothing is stored")
             }
+            SymptomKind::RenamedArray => (
+                Code::NoArray,
+                "messages lack the field of an `each` step, and have similar records in another field, which are not \
+                 stored; check whether the upstream has renamed the field",
+            ),
             SymptomKind::Filtered => {
                 (Code::AllFiltered, "the codec has filtered out every record so far; check `where` and any `prefix`")
             }
@@ -95,11 +103,17 @@ mod tests {
 
     #[test]
     fn a_flow_that_receives_only_unusable_messages_gets_a_warning_after_ten_seconds() {
-        for kind in [NoPosition, NullRow, NoArray] {
+        for kind in [NoPosition, NullRow, NoArray, RenamedArray] {
             assert!(!is_due(kind, 3, false, 9, false), "a greeting");
             assert!(is_due(kind, 1, false, 10, false) && is_due(kind, 100, false, 0, false));
         }
         assert!(is_due(Filtered, 100, false, 0, false) && is_due(Filtered, 2, false, 10, true));
+    }
+
+    #[test]
+    fn a_stream_gets_a_warning_when_its_records_keep_arriving_in_another_field() {
+        assert!(!is_due(RenamedArray, 9, true, 500, false) && !is_due(RenamedArray, 500, true, 9, false));
+        assert!(is_due(RenamedArray, 10, true, 10, false) && is_due(RenamedArray, 1, true, 10, true));
     }
 
     #[test]

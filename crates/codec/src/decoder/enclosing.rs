@@ -93,6 +93,22 @@ impl Origins {
         self.0.iter().any(|origin| matches!(origin.text, OriginText::Parallel(..)))
     }
 
+    /// True unless the fields or the key of an element of `path` fail a condition. `path` may end before a record.
+    pub(super) fn admits(&self, path: &Path<'_, '_>, width: usize) -> bool {
+        self.0.iter().filter(|origin| !origin.conditions.is_empty()).all(|origin| {
+            let text = path.elements.get(origin.level).and_then(|element| match origin.text {
+                OriginText::Element => Some(element.text),
+                OriginText::Key => element.key,
+                OriginText::Index | OriginText::Parallel(..) => None,
+            });
+            text.is_none_or(|text| {
+                let mut rows = Rows::default();
+                rows.add(width);
+                origin.places.read(text, &origin.conditions, &mut rows, usize::MAX).is_ok_and(|read| read.is_wanted)
+            })
+        })
+    }
+
     /// Brings `values` up to date for the record at the end of `path`. Returns true if they may have changed. `width` is
     /// the number of cells in a row.
     pub(super) fn update(

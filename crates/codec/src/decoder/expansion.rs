@@ -10,6 +10,7 @@ use super::{
     format::{self, Content, Format},
     message::Message,
     ndjson::{PointerTree, Syntax},
+    renaming::StepEvidence,
     row::RowReader,
     steps::{Path, Stop},
 };
@@ -70,6 +71,7 @@ pub(super) struct Expansion {
     /// Whether a record has lacked the field of a branch, and whether any record has had one.
     has_missed: bool,
     has_arrived: bool,
+    pub(super) evidence: StepEvidence,
 }
 
 impl Expansion {
@@ -79,7 +81,16 @@ impl Expansion {
         let least = if all.any(|each| each.origins.has_parallel_array()) { MIN_PARALLEL_BYTES } else { 0 };
         let room = [(message.len() * MAX_ENCLOSING_FACTOR).clamp(least, MAX_ENCLOSING_BYTES); 2];
         let copy_room = limit.saturating_mul(MAX_COPY_FACTOR);
-        Expansion { room, copy_room, limit, section: None, branches: Vec::new(), has_missed: false, has_arrived: false }
+        Expansion {
+            room,
+            copy_room,
+            limit,
+            section: None,
+            branches: Vec::new(),
+            has_missed: false,
+            has_arrived: false,
+            evidence: StepEvidence::default(),
+        }
     }
 
     /// True if the branches have searched records, and none of those had the field of any branch.
@@ -174,11 +185,12 @@ impl Expansion {
                     decoded += record;
                     Ok(())
                 })?;
+                self.evidence.note(&reader.plan, (&branch.each, Some(at)), &path);
+                self.has_missed |= std::mem::take(&mut path.has_missed);
+                self.has_arrived |= std::mem::take(&mut path.has_arrived);
             }
             self.branches[at] = Some((values, is_wanted));
         }
-        (self.has_missed, self.has_arrived) =
-            (self.has_missed || path.has_missed, self.has_arrived || path.has_arrived);
         Ok(decoded)
     }
 }

@@ -1,7 +1,7 @@
 //! Splits a message that contains several records, and extracts the message's values that apply to all of those
 //! records.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use tenure_document::flow::spec::{Codec, Each, Place, PlaceValue, Values, envelope_pointer};
 
@@ -27,6 +27,8 @@ pub(super) struct Message {
     conditions: Box<[Values]>,
     /// The number of columns in a row, or 0 if every column takes its value from the record itself.
     pub(super) width: usize,
+    /// The names of the record's fields that the columns read.
+    pub(super) fields: Box<[Box<str>]>,
     /// The pointer to the position, if it is a cursor beside the records.
     cursor: Option<Box<str>>,
     embedded: EmbeddedJson,
@@ -67,7 +69,10 @@ impl Message {
         }
         let cursor = codec.position().and_then(|position| envelope_pointer(position.pointer()));
         cursor.into_iter().for_each(|pointer| places.add(pointer, CURSOR));
+        let own = columns.iter().flatten().filter(|place| Place::parse(place).is_in_record());
+        let fields = BTreeSet::from_iter(own.filter_map(|pointer| pointer_parts(pointer).next()));
         Some(Message {
+            fields: fields.into_iter().collect(),
             is_single_array: matches!(codec.each(), Some(Each::Pointer(_))) && origins.is_empty(),
             steps: Steps::new(steps.into_iter(), syntax.is_xml),
             origins,

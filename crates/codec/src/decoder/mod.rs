@@ -54,6 +54,7 @@ mod raw;
 mod record_times;
 mod records;
 mod redaction;
+mod renaming;
 mod repeats;
 mod replay;
 mod resumption;

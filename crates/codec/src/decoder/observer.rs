@@ -2,6 +2,8 @@
 
 use tenure_flow_rules::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
 
+use super::renaming::StepEvidence;
+
 /// Maximum number of bytes quoted from a message.
 const MAX_SAMPLE_BYTES: usize = 300;
 /// Number of initial messages on a connection that are treated as the upstream's greeting. If the upstream closes the
@@ -16,6 +18,8 @@ pub(super) struct Observer {
     /// The number of messages received on this connection. Counting stops at [`MAX_GREETING_MESSAGES`] + 1.
     messages: u8,
     has_good_records: bool,
+    /// The number of the [bit](StepEvidence) that the symptom `RenamedArray` is about.
+    renamed_bit: u32,
 }
 
 impl Observer {
@@ -41,7 +45,21 @@ impl Observer {
     }
 
     pub(super) fn good_record(&mut self) {
-        (self.symptom, self.has_good_records) = (None, true);
+        // A row in one table does not show that another table gets its records.
+        self.symptom.take_if(|symptom| symptom.kind != SymptomKind::RenamedArray);
+        self.has_good_records = true;
+    }
+
+    /// Notes what a message shows about the steps of `each`. A field counts as renamed until its step finds it again.
+    pub(super) fn note_steps(&mut self, evidence: StepEvidence, bytes: &[u8]) {
+        let is_renamed = |symptom: &Symptom| symptom.kind == SymptomKind::RenamedArray;
+        self.symptom.take_if(|symptom| is_renamed(symptom) && evidence.found & (1 << self.renamed_bit) != 0);
+        if evidence.renamed() != 0 {
+            if !self.symptom().is_some_and(is_renamed) {
+                self.renamed_bit = evidence.renamed().trailing_zeros();
+            }
+            self.note_symptom(SymptomKind::RenamedArray, bytes);
+        }
     }
 
     /// Notes that a message contained the expected array of records. An empty array counts too, because that is how an

@@ -83,6 +83,16 @@ struct Envelope {
     listed: Option<Box<ListedElements>>,
 }
 
+/// Whether the later steps of `each` have found their fields in a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LaterSteps {
+    Found,
+    /// No element has the field of a step, so nothing is stored.
+    Missing,
+    /// In addition, another field seems to have the records.
+    Renamed,
+}
+
 /// The state of the message being decoded.
 struct Reading<'b, 't> {
     batch: &'b mut Batch,
@@ -333,12 +343,14 @@ impl Records {
         match message {
             Read { position: Some(first), is_wanted, .. } if has_array => {
                 match self.walk(each, (text, first), is_wanted, envelope, limit, reading) {
-                    Ok(true) => (),
+                    Ok(LaterSteps::Found) => (),
+                    // Storing the cursor would skip the records for good.
+                    Ok(LaterSteps::Renamed) if has_cursor => reading.stop = Some(Stop::Shape(NO_LATER_STEP.to_owned())),
                     // An element may lack a field, but it takes an earlier page to show that the steps are right.
-                    Ok(false) if is_wanted && (is_first_cursor || self.is_ingest) => {
+                    Ok(_) if is_wanted && (is_first_cursor || self.is_ingest) => {
                         reading.stop = Some(Stop::Shape(NO_LATER_STEP.to_owned()));
                     }
-                    Ok(false) => {
+                    Ok(_) => {
                         reading.decoded.filtered = reading.decoded.filtered.max(1);
                         let symptom = if is_wanted { SymptomKind::NoArray } else { SymptomKind::Filtered };
                         self.observer.note_symptom(symptom, text.as_bytes());
@@ -365,8 +377,7 @@ impl Records {
         envelope.has_had_cursor |= has_cursor && reading.stop.is_none();
     }
 
-    /// Decodes the records of a message, in which the first step has found the value `first`. Returns false if a later
-    /// step has found its field in no element.
+    /// Decodes the records of a message, in which the first step has found the value `first`.
     fn walk<'t>(
         &mut self,
         each: &Message,
@@ -375,7 +386,7 @@ impl Records {
         Envelope { values, listed, .. }: &mut Envelope,
         limit: usize,
         reading: &mut Reading<'_, 't>,
-    ) -> Result<bool, Stop> {
+    ) -> Result<LaterSteps, Stop> {
         values.reset();
         reading.context = context_of(&values.rows);
         let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
@@ -412,7 +423,15 @@ impl Records {
         if is_found && !has_records {
             self.observer.array_found();
         }
-        Ok(is_found)
+        if is_wanted {
+            expansion.evidence.note(&self.rows.plan, (each, None), &path);
+            self.observer.note_steps(expansion.evidence, text.as_bytes());
+        }
+        Ok(match (is_found, expansion.evidence.renamed()) {
+            (true, _) => LaterSteps::Found,
+            (false, 0) => LaterSteps::Missing,
+            (false, _) => LaterSteps::Renamed,
+        })
     }
 
     #[inline]
@@ -434,6 +453,7 @@ impl Records {
     fn branches_of_message(&mut self, text: &str, new: Option<NewRecord>, limit: usize, reading: &mut Reading<'_, '_>) {
         let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
         self.branches(&mut expansion, &Path::new(text, &last_id, &[]), new, reading);
+        self.observer.note_steps(expansion.evidence, text.as_bytes());
         if reading.lacks_branches(&expansion) {
             self.observer.note_symptom(SymptomKind::NoArray, text.as_bytes());
             reading.stop = reading.stop.take().or(self.is_ingest.then(|| Stop::Shape(NO_LATER_STEP.to_owned())));

@@ -13,16 +13,16 @@ use super::{
 /// The steps from a message to its records.
 #[derive(Debug)]
 pub(super) struct Steps {
-    all: Box<[Step]>,
-    is_xml: bool,
+    pub(super) all: Box<[Step]>,
+    pub(super) is_xml: bool,
 }
 
 #[derive(Debug)]
-struct Step {
+pub(super) struct Step {
     pointer: Box<str>,
-    parts: Box<[Box<str>]>,
+    pub(super) parts: Box<[Box<str>]>,
     tree: PointerTree,
-    is_members: bool,
+    pub(super) is_members: bool,
 }
 
 /// The message, or an element that a step has selected.
@@ -46,6 +46,8 @@ pub(super) struct Path<'p, 't> {
     last_id: &'p Cell<u64>,
     /// The indexes that the elements had before their siblings were removed.
     stored_indexes: &'p [u32],
+    /// The number of steps after which a walk visits an element, even if it is not a record.
+    pub(super) max_depth: usize,
     /// Whether an element has lacked the field of a step, and whether the last step has found its field.
     pub(super) has_missed: bool,
     pub(super) has_arrived: bool,
@@ -64,7 +66,7 @@ impl<'p, 't> Path<'p, 't> {
     pub(super) fn new(message: &'t str, last_id: &'p Cell<u64>, stored_indexes: &'p [u32]) -> Path<'p, 't> {
         let mut elements = Vec::with_capacity(4);
         elements.push(Element { text: message, key: None, index: 0, id: 0, section: 0, around: [""; 2] });
-        Path { elements, last_id, stored_indexes, has_missed: false, has_arrived: false }
+        Path { elements, last_id, stored_indexes, max_depth: usize::MAX, has_missed: false, has_arrived: false }
     }
 
     /// Returns the same path, with another text for its last element.
@@ -78,6 +80,7 @@ impl<'p, 't> Path<'p, 't> {
             elements,
             last_id: self.last_id,
             stored_indexes: self.stored_indexes,
+            max_depth: self.max_depth,
             has_missed: false,
             has_arrived: false,
         }
@@ -136,7 +139,7 @@ impl Steps {
         visit: Visit<'_, 't>,
     ) -> Result<(), Stop> {
         let (depth, text) = (path.elements.len() - 1, path.last().text);
-        let Some(step) = self.all.get(depth) else { return visit(path) };
+        let Some(step) = self.all.get(depth).filter(|_| depth < path.max_depth) else { return visit(path) };
         let (single, several) = match known {
             _ if self.is_xml => (None, xml::find(text, &step.parts)),
             Some(known) => (Some(known), Vec::new()),

@@ -149,6 +149,65 @@ fn a_later_page_may_lack_the_field_of_a_step_but_the_flow_notes_it() {
     assert_eq!(decoder.records.observer.symptom().map(|it| it.kind), Some(SymptomKind::NoArray));
 }
 
+/// Returns the number of messages in which a field has seemed to be renamed, since its step last found it.
+fn renamed_in(spec: &Spec, messages: &[Value]) -> u64 {
+    let (decoder, ..) = decode_all(spec, messages);
+    decoder.symptom().filter(|it| it.kind == SymptomKind::RenamedArray).map_or(0, |it| it.count)
+}
+
+#[test]
+fn a_renamed_field_of_a_later_step_is_reported_until_it_returns_and_keeps_its_cursor_back() {
+    let page = |element: Value| json!({ "data": [{ "id": "idle" }, element], "next": "c1" });
+    let (good, columns) = (page(json!({ "gps": [{ "lat": 1 }] })), json!({ "v": "../id", "lat": "/lat" }));
+    let spec = table(&json!({ "each": ["/data", "/gps"] }), &columns);
+    for element in [json!({ "locations": [{ "lat": 1 }] }), json!({ "gps": null, "fix": { "gps": [{ "lat": 1 }] } })] {
+        let mut renamed = page(element);
+        assert_eq!(renamed_in(&spec, &[good.clone(), renamed.clone(), page(json!({})), renamed.clone()]), 2);
+        assert_eq!(renamed_in(&spec, &[renamed.clone(), good.clone()]), 0);
+
+        renamed["next"] = json!("c2");
+        let paged = table(&json!({ "each": ["/data", "/gps"], "position": "^/next" }), &columns);
+        let (_, batch, decoded) = decode_all(&paged, &[good.clone(), renamed]);
+        assert_eq!((&*batch.position.unwrap().0, decoded.rejected, decoded.filtered), ("c1", 1, 0));
+    }
+    let deep = table(&json!({ "decode": "xml", "each": ["/a", "/b", "/c"] }), &json!({ "v": "/v" }));
+    assert_eq!(renamed_in(&deep, &[json!({ "a": { "x": { "c": { "v": "1" } } } })]), 1);
+}
+
+#[test]
+fn a_renamed_array_of_a_table_is_reported_while_the_other_tables_get_rows() {
+    let tables = json!([
+        { "table": "orders", "columns": { "id": "/id" } },
+        { "table": "tags", "each": "/tags", "columns": { "tag": "" } },
+        { "table": "lines", "each": "/lines", "columns": { "of": "../id", "sku": "/sku" } },
+    ]);
+    let [good, renamed] = ["lines", "line_items"].map(|name| json!({ "id": 1, "tags": ["x"], name: [{ "sku": "a" }] }));
+    for codec in [json!({}), json!({ "each": "" })] {
+        let spec = flow(&codec, json!({ "tables": tables }));
+        assert_eq!(renamed_in(&spec, &[good.clone(), renamed.clone(), json!({ "id": 2 }), renamed.clone()]), 2);
+        assert_eq!(renamed_in(&spec, &[renamed.clone(), good.clone()]), 0);
+        assert_eq!(renamed_in(&spec, &[json!({ "id": 1, "payments": [{ "amount": 5 }] })]), 0);
+    }
+}
+
+#[test]
+fn the_other_arrays_of_an_element_without_records_are_not_mistaken_for_a_renamed_field() {
+    let columns = json!({ "id": "/id", "at": "/time" });
+    let record = json!({ "id": 1, "time": 2 });
+    for (step, conditions, element) in [
+        ("/gps", json!({}), json!({ "id": "v3" })),
+        ("/gps", json!({}), json!({ "engine": [{ "time": 2, "state": "on" }] })),
+        ("/trip_update/stop_time_update", json!({}), json!({ "alert": { "informed_entity": [record] } })),
+        ("/rc", json!({}), json!({ "marketDefinition": { "id": 1, "time": 2, "runners": [record] } })),
+        ("/trades", json!({ "../type": "trade" }), json!({ "type": "quote", "quotes": [record] })),
+    ] {
+        let spec = table(&json!({ "each": ["/data", step], "where": conditions }), &columns);
+        assert_eq!(renamed_in(&spec, &[json!({ "data": [element] })]), 0, "{element}");
+    }
+    let sides = ["bids", "asks"].map(|side| json!({ "table": side, "each": format!("/{side}"), "columns": columns }));
+    assert_eq!(renamed_in(&flow(&json!({}), json!({ "tables": sides })), &[json!({ "asks": [record] })]), 0);
+}
+
 #[test]
 fn a_message_that_copies_a_large_value_into_many_records_is_refused_even_if_they_are_filtered_out() {
     let message = json!({ "a": [{ "big": "x".repeat(500_000), "b": vec![json!({ "v": 1 }); 100_000] }] });
@@ -324,7 +383,7 @@ fn a_mistyped_each_of_the_only_table_is_reported() {
     let sink = json!({ "tables": [{ "table": "l", "each": "/linez", "columns": { "n": "/n" } }] });
     let order = json!({ "lines": [{ "n": 1 }] });
     let (decoder, _, decoded) = decode_all(&flow(&json!({}), sink.clone()), std::slice::from_ref(&order));
-    assert_eq!((decoder.symptom().map(|it| it.kind), decoded.filtered), (Some(SymptomKind::NoArray), 1));
+    assert_eq!((decoder.symptom().map(|it| it.kind), decoded.filtered), (Some(SymptomKind::RenamedArray), 1));
     let paged = flow(&json!({ "each": "/orders", "position": "^/next" }), sink);
     let batch = decode(&paged, &json!({ "orders": [order], "next": "c1" }));
     assert_eq!((batch.rejected.len(), batch.position), (1, None));

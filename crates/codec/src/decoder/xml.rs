@@ -43,7 +43,7 @@ pub(super) fn children<'t>(values: &[Raw<'t>], part: &str) -> Vec<Raw<'t>> {
     if found.is_empty() { numbered.into_iter().collect() } else { found }
 }
 
-fn matches_without_prefix(name: &str, part: &str) -> bool {
+pub(super) fn matches_without_prefix(name: &str, part: &str) -> bool {
     name.split_once(':').is_some_and(|(prefix, local)| match prefix.strip_prefix('@') {
         Some(prefix) => prefix != "xmlns" && part.strip_prefix('@') == Some(local),
         None => part == local,

@@ -229,7 +229,7 @@ codes! {
     notices {
         NoPosition "no_position" "Records have no value at the codec's `position`, so each reconnect can store them again."
         NullRows "null_rows" "Records have no value for any column."
-        NoArray "no_array" "Messages have no array at the codec's `each`, so nothing is stored."
+        NoArray "no_array" "Messages have no array at the `each` of the codec or of a table, so those records are not stored."
         AllFiltered "all_filtered" "The codec has filtered out every record so far."
         OutOfOrder "out_of_order" "Records arrived late or shared a position, so a reconnect can miss such records."
         PositionsNotIntegers "positions_not_integers" "The position has `order: consecutive`, but its values are not integers."
