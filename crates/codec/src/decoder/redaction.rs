@@ -167,6 +167,10 @@ fn local_name(name: &str) -> &str {
     name.rsplit([':', '@']).next().unwrap_or_default()
 }
 
+fn may_be_json(text: &str) -> bool {
+    text.trim_ascii_start().starts_with(['{', '['])
+}
+
 /// Copies JSON text, and redacts it on the way.
 struct RedactedCopy<'r> {
     redactor: &'r FieldRedactor,
@@ -195,6 +199,7 @@ impl RedactedCopy<'_> {
     }
 
     fn members(&mut self, scan: &mut Scan<'_>, begun: Range<usize>, outer: Action, level: u8) -> Result<(), Failure> {
+        let begun = self.skip_wildcards(begun);
         scan.enter().ok_or(Failure::NotJson)?;
         self.out.push('{');
         let (mut is_first, start) = (true, self.out.len());
@@ -229,11 +234,14 @@ impl RedactedCopy<'_> {
 
     fn scalar(&mut self, raw: Raw<'_>, begun: Range<usize>, action: Action, level: u8) -> Result<(), Failure> {
         let content = || if raw.text.starts_with('"') { unquoted(raw) } else { Some(raw.text.into()) };
-        match (action, &self.redactor.key) {
+        let as_element = self.action_as_only_element(begun.clone(), content);
+        self.changes += usize::from(as_element != Action::Keep);
+        match (action.max(as_element), &self.redactor.key) {
+            (Action::Remove, _) | (Action::Hash, None) => self.out.push_str("null"),
             (Action::Hash, Some(key)) if raw.text != "null" => {
                 self.out.extend(["\"", &key.hash(&content().ok_or(Failure::NotJson)?), "\""]);
             }
-            _ => match content().filter(|text| text.trim_ascii_start().starts_with(['{', '['])) {
+            _ => match content().filter(|text| may_be_json(text)) {
                 Some(embedded) => self.embedded(raw, &embedded, begun, level)?,
                 None => self.out.push_str(raw.text),
             },
@@ -257,6 +265,29 @@ impl RedactedCopy<'_> {
             _ => self.out.push_str(&serde_json::Value::String(inner).to_string()),
         }
         Ok(())
+    }
+
+    /// Adds the matches in which `*` stands for an object itself, because `each` accepts it in place of an array.
+    fn skip_wildcards(&mut self, begun: Range<usize>) -> Range<usize> {
+        self.matches.truncate(begun.end);
+        let mut next = begun.start;
+        while let Some(&(at, matched)) = self.matches.get(next) {
+            let is_inner_wildcard =
+                matches!(&self.redactor.rules[at].parts[matched..], [part, _, ..] if &**part == "*");
+            if is_inner_wildcard && !self.matches[begun.start..].contains(&(at, matched + 1)) {
+                self.matches.push((at, matched + 1));
+            }
+            next += 1;
+        }
+        begun.start..self.matches.len()
+    }
+
+    /// Returns the action for a plain value in place of an array. A string that holds JSON is searched instead.
+    fn action_as_only_element<'t>(&self, begun: Range<usize>, content: impl Fn() -> Option<Cow<'t, str>>) -> Action {
+        let rules = self.matches[begun].iter().map(|(at, matched)| (&self.redactor.rules[*at], *matched));
+        let ending = rules.filter(|(rule, matched)| rule.parts[*matched..].iter().all(|part| &**part == "*"));
+        let is_json = |text: Cow<'_, str>| may_be_json(&text) && Scan::new(&text).parses_as_one_value();
+        ending.map(|(rule, _)| rule.action).max().filter(|_| !content().is_some_and(is_json)).unwrap_or(Action::Keep)
     }
 
     /// Advances the matches of a value to one of its children. Returns the child's matches, and its action.
