@@ -26,6 +26,8 @@ use super::{
 const MAX_GROWTH_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of strings with JSON inside each other.
 const MAX_EMBEDDED_LEVELS: u8 = 4;
+/// Ends a string whose invalid JSON has been cut off. Rejecting the message would discard its other values too.
+const CUT_MARK: &str = "...[cut by redact]";
 const NOT_CONVERTED: &str =
     "it cannot be converted to JSON; to see why, run `tenure try` with a copy of the document that has no `redact`";
 
@@ -47,6 +49,18 @@ struct Rule {
     /// Whether the pointer matches only from the top of a message.
     is_anchored: bool,
     action: Action,
+}
+
+impl Rule {
+    /// True if `text` has the rule's last name in the form of a member, such as `"email":` or `\"email\":`.
+    fn has_member_in(&self, text: &str) -> bool {
+        let Some(name) = self.parts.iter().rfind(|part| &***part != "*" && part.parse::<usize>().is_err()) else {
+            return false;
+        };
+        text.split(&format!("\"{name}")).skip(1).any(|rest| {
+            rest.trim_start_matches('\\').strip_prefix('"').is_some_and(|rest| rest.trim_ascii_start().starts_with(':'))
+        })
+    }
 }
 
 /// If several rules match a field, the last action in this order applies.
@@ -257,12 +271,13 @@ impl RedactedCopy<'_> {
         let (start, changes) = (self.out.len(), self.changes);
         let result = self.document(content, begun, level + 1);
         let inner = self.out.split_off(start);
-        let is_named = |rule: &Rule| rule.parts.iter().any(|part| content.contains(&format!("\"{part}\"")));
-        self.changes += usize::from(result.is_err() && self.redactor.rules.iter().any(is_named));
+        self.changes +=
+            usize::from(result.is_err() && self.redactor.rules.iter().any(|rule| rule.has_member_in(content)));
         match result {
             Err(Failure::TooLarge) => return result,
             _ if self.changes == changes => self.out.push_str(raw.text),
-            _ => self.out.push_str(&serde_json::Value::String(inner).to_string()),
+            Ok(()) => self.out.push_str(&serde_json::Value::String(inner).to_string()),
+            Err(Failure::NotJson) => self.out.push_str(&serde_json::Value::String(inner + CUT_MARK).to_string()),
         }
         Ok(())
     }

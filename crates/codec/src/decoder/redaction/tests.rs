@@ -30,10 +30,24 @@ fn a_pointer_matches_at_any_depth_unless_it_is_anchored() {
         ("/u/*", r#"[{"u":"A"},{"u":"[x] A"},{"u":"[1]"}]"#, r#"[{"u":null},{"u":null},{"u":"[null]"}]"#),
         ("^/*/1", r#"[[1,"x",3],[4,"y"]]"#, r#"[[1,null,3],[4,null]]"#),
         ("/p/e", r#"{"p":"{\"e\":1,\"a\":2}","q":"[INFO] e"}"#, r#"{"p":"{\"a\":2}","q":"[INFO] e"}"#),
-        ("/mail", r#"{"p":"{\"x\":NaN,\"mail\":1}"}"#, r#"{"p":"{\"x\":"}"#),
         ("/e", r#"{ "a": 1 }"#, r#"{ "a": 1 }"#),
     ] {
         assert_eq!(redacted(&mut splitter(json!({}), &[pointer], &[]), message), (expected.to_owned(), true));
+    }
+}
+
+#[test]
+fn a_string_is_cut_only_if_it_is_invalid_json_with_a_redacted_member() {
+    let mut splitter = splitter(json!({}), &["/user/phone"], &["/email"]);
+    for (note, cut_to) in [
+        (r#"[Bug] the "email" field is not saved"#, None),
+        (r#"{"user": ?, "emails": 2}"#, None),
+        (r#"{"x":NaN,"email" : "a"}"#, Some(r#"{"x":"#)),
+        (r#"{"x":NaN,"y":"{\"email\":\"a\"}"}"#, Some(r#"{"x":"#)),
+        (r#"{"user":{"phone":1}} and more"#, Some(r#"{"user":{}}"#)),
+    ] {
+        let expected = json!({ "note": cut_to.map_or(note.to_owned(), |start| format!("{start}...[cut by redact]")) });
+        assert_eq!(redacted(&mut splitter, &json!({ "note": note }).to_string()), (expected.to_string(), true));
     }
 }
 
