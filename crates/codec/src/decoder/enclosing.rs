@@ -64,9 +64,7 @@ impl Origins {
             PlaceValue::Key => (OriginText::Key, ""),
             PlaceValue::Index => (OriginText::Index, ""),
             PlaceValue::Parallel { array, rest } => {
-                let mut tree = PointerTree::new(syntax);
-                tree.add(array, ValueTarget::Records);
-                (OriginText::Parallel(array.into(), tree), rest)
+                (OriginText::Parallel(array.into(), array_tree(array, syntax)), rest)
             }
         };
         let new = Origin { level, text, places: PointerTree::new(syntax), conditions: Vec::new() };
@@ -91,6 +89,15 @@ impl Origins {
 
     pub(super) fn has_parallel_array(&self) -> bool {
         self.0.iter().any(|origin| matches!(origin.text, OriginText::Parallel(..)))
+    }
+
+    /// Returns the pointer of each parallel array in the element at `level`, and the tree that finds it.
+    pub(super) fn parallel_arrays(&self, level: usize, syntax: &Syntax) -> Box<[(Box<str>, PointerTree)]> {
+        let array = |origin: &Origin| match &origin.text {
+            OriginText::Parallel(pointer, _) => Some((pointer.clone(), array_tree(pointer, syntax))),
+            OriginText::Element | OriginText::Key | OriginText::Index => None,
+        };
+        self.0.iter().filter(|origin| origin.level == level).filter_map(array).collect()
     }
 
     /// True unless the fields or the key of an element of `path` fail a condition. `path` may end before a record.
@@ -151,6 +158,12 @@ impl Origins {
         }
         Ok(true)
     }
+}
+
+fn array_tree(pointer: &str, syntax: &Syntax) -> PointerTree {
+    let mut tree = PointerTree::new(syntax);
+    tree.add(pointer, ValueTarget::Records);
+    tree
 }
 
 impl Origin {

@@ -71,10 +71,12 @@ impl Message {
         cursor.into_iter().for_each(|pointer| places.add(pointer, CURSOR));
         let own = columns.iter().flatten().filter(|place| Place::parse(place).is_in_record());
         let fields = BTreeSet::from_iter(own.filter_map(|pointer| pointer_parts(pointer).next()));
+        // An array further out is shared by several arrays of records, and some of those may be shorter.
+        let parallel = origins.parallel_arrays(steps.len() - 1, syntax);
         Some(Message {
             fields: fields.into_iter().collect(),
             is_single_array: matches!(codec.each(), Some(Each::Pointer(_))) && origins.is_empty(),
-            steps: Steps::new(steps.into_iter(), syntax.is_xml),
+            steps: Steps::new(steps.into_iter(), syntax.is_xml, parallel),
             origins,
             places,
             conditions: conditions.into(),

@@ -15,6 +15,8 @@ use super::{
 pub(super) struct Steps {
     pub(super) all: Box<[Step]>,
     pub(super) is_xml: bool,
+    /// The parallel arrays beside the array of the last step, with their pointers.
+    parallel: Box<[(Box<str>, PointerTree)]>,
 }
 
 #[derive(Debug)]
@@ -116,14 +118,18 @@ impl<'p, 't> Path<'p, 't> {
 type Visit<'v, 't> = &'v mut dyn FnMut(&Path<'_, 't>) -> Result<(), Stop>;
 
 impl Steps {
-    pub(super) fn new<'e>(steps: impl Iterator<Item = StepRef<'e>>, is_xml: bool) -> Steps {
+    pub(super) fn new<'e>(
+        steps: impl Iterator<Item = StepRef<'e>>,
+        is_xml: bool,
+        parallel: Box<[(Box<str>, PointerTree)]>,
+    ) -> Steps {
         let step = |StepRef { pointer, is_members }| Step {
             pointer: pointer.into(),
             parts: pointer_parts(pointer).collect(),
             tree: PointerTree::of(pointer, ValueTarget::Records),
             is_members,
         };
-        Steps { all: steps.map(step).collect(), is_xml }
+        Steps { all: steps.map(step).collect(), is_xml, parallel }
     }
 
     /// Calls `visit` for each record within the last element of `path`. The elements must be valid JSON.
@@ -153,8 +159,28 @@ impl Steps {
         if !is_found && let Some(error) = self.hidden_records(depth, text) {
             return Err(Stop::Shape(error));
         }
+        let has_arrived = is_found && depth + 1 == self.all.len();
+        // A stored record has lost its siblings, whereas its parallel arrays are complete.
+        if has_arrived && depth >= path.stored_indexes.len() {
+            self.check_parallel_arrays(text, count)?;
+        }
         path.has_missed |= !is_found;
-        path.has_arrived |= is_found && depth + 1 == self.all.len();
+        path.has_arrived |= has_arrived;
+        Ok(())
+    }
+
+    /// Fails if a parallel array in `text` has values that none of the `records` gets.
+    fn check_parallel_arrays(&self, text: &str, records: u32) -> Result<(), Stop> {
+        for (pointer, tree) in &self.parallel {
+            let mut values = 0_u32;
+            if let Some(array) = tree.value(text).map_err(Stop::Shape)? {
+                scan::elements(array, |_| values += 1);
+            }
+            if values > records {
+                let error = format!("the array at {pointer:?} has {values} values, but `each` selects only {records}");
+                return Err(Stop::Shape(error));
+            }
+        }
         Ok(())
     }
 

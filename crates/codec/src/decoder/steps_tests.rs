@@ -105,6 +105,20 @@ fn parallel_arrays_become_rows() {
 }
 
 #[test]
+fn a_message_is_rejected_if_a_parallel_array_has_another_length_than_its_records() {
+    let spec = table(&json!({ "each": ["/time"] }), &json!({ "time": "", "degrees": "^/temp/{index}" }));
+    for (time, error) in
+        [(json!([7]), "has 3 values, but"), (json!([]), "has 3 values, but"), (json!([7, 8, 9, 10]), "has no value")]
+    {
+        let batch = decode(&spec, &json!({ "time": time, "temp": [1, 2, 3] }));
+        assert!(batch.rows.is_empty() && batch.rejected[0].error.contains(error), "{time}");
+    }
+    let (codec, columns) = (json!({ "each": ["/series", "/v"] }), json!({ "v": "", "time": "^/time/{index}" }));
+    let shared = json!({ "time": [7, 8], "series": [{ "v": [1] }] });
+    assert_eq!(stored(&codec, &columns, &shared), json!([{ "v": 1, "time": 7 }]));
+}
+
+#[test]
 fn a_plain_element_keeps_its_json_text_only_in_a_json_column_or_a_text_column_of_a_released_document() {
     let cell_is_json = |each: Value, column: Value| {
         let batch = decode(&table(&json!({ "each": each }), &json!({ "c": column })), &json!({ "a": ["x"] }));
@@ -292,8 +306,12 @@ fn an_element(steps: &[bool]) -> BoxedStrategy<Value> {
         false => elements.into(),
     });
     let inner = prop_oneof![20 => collection, 2 => Just(Value::Null), 1 => Just(json!("n/a"))];
-    let parallel = prop_oneof![20 => Just(json!(["p", "q", "r"])), 1 => Just(json!(["p"]))];
-    (fields, inner, parallel).prop_map(|((_, id), inner, p)| json!({ "id": id, "in": inner, "p": p })).boxed()
+    let parallel_length = prop_oneof![20 => Just(None), 1 => (0..4_usize).prop_map(Some)];
+    let element = |((_, id), inner, length): ((Value, Option<u8>), Value, Option<usize>)| {
+        let fitting = inner.as_array().map(Vec::len).or(inner.as_object().map(Map::len)).unwrap_or(1);
+        json!({ "id": id, "in": inner, "p": (["p", "q", "r"][..length.unwrap_or(fitting)]) })
+    };
+    (fields, inner, parallel_length).prop_map(element).boxed()
 }
 
 /// The reference implementation. It adds each record's row to `found`, and returns `None` for an unexpected shape.
@@ -313,6 +331,9 @@ fn walk(steps: &[bool], element: &Value, row: &Map<String, Value>, found: &mut V
         (Value::Array(elements), false) => elements.iter().map(|value| (None, value)).collect(),
         (single, false) => vec![(None, single)],
     };
+    if rest.is_empty() && !element["in"].is_null() && element["p"].as_array()?.len() != inner.len() {
+        return None;
+    }
     for (index, (key, inner)) in inner.into_iter().enumerate() {
         row.extend([(format!("index{}", rest.len()), json!(index)), (format!("key{}", rest.len()), json!(key))]);
         if rest.is_empty() {
