@@ -181,6 +181,13 @@ fn local_name(name: &str) -> &str {
     name.rsplit([':', '@']).next().unwrap_or_default()
 }
 
+/// True if the member whose value is next in `scan` makes its XML element NULL.
+fn is_nil_attribute(name: &str, scan: &Scan<'_>) -> bool {
+    name.starts_with('@')
+        && local_name(name) == "nil"
+        && [r#""true""#, r#""1""#].iter().any(|value| scan.rest().starts_with(value.as_bytes()))
+}
+
 fn may_be_json(text: &str) -> bool {
     text.trim_ascii_start().starts_with(['{', '['])
 }
@@ -218,8 +225,9 @@ impl RedactedCopy<'_> {
         self.out.push('{');
         let (mut is_first, start) = (true, self.out.len());
         while let Some(name) = scan.name(std::mem::take(&mut is_first)).ok_or(Failure::NotJson)? {
-            let (inner, action) =
-                self.enter(begun.clone(), Segment::Name(&unquoted(name.raw).ok_or(Failure::NotJson)?));
+            let key = unquoted(name.raw).ok_or(Failure::NotJson)?;
+            let (inner, action) = self.enter(begun.clone(), Segment::Name(&key));
+            let outer = if self.redactor.is_xml && is_nil_attribute(&key, scan) { Action::Keep } else { outer };
             if action == Action::Remove {
                 scan.value().ok_or(Failure::NotJson)?;
             } else {
@@ -252,7 +260,8 @@ impl RedactedCopy<'_> {
         self.changes += usize::from(as_element != Action::Keep);
         match (action.max(as_element), &self.redactor.key) {
             (Action::Remove, _) | (Action::Hash, None) => self.out.push_str("null"),
-            (Action::Hash, Some(key)) if raw.text != "null" => {
+            // With a hash, all records that lack the value would seem to share one.
+            (Action::Hash, Some(key)) if !matches!(raw.text, "null" | r#""""#) => {
                 self.out.extend(["\"", &key.hash(&content().ok_or(Failure::NotJson)?), "\""]);
             }
             _ => match content().filter(|text| may_be_json(text)) {

@@ -111,7 +111,7 @@ impl FrameSplitter {
     }
 
     #[inline]
-    fn redacted<'a>(&self, frame: Frame<'a>) -> Frame<'a> {
+    pub(super) fn redacted<'a>(&self, frame: Frame<'a>) -> Frame<'a> {
         match &self.redactor {
             None => frame,
             Some(redactor) => redactor.frame(frame, self.charset),

@@ -2,7 +2,7 @@ use proptest::{collection::vec, prelude::*};
 use serde_json::{Value, json};
 use tenure_document::flow::Document;
 
-use crate::decoder::{FrameDefect, FrameSplitter, keyed_hash::HashKey, steps_tests::table};
+use crate::decoder::{Frame, FrameDefect, FrameSplitter, keyed_hash::HashKey, steps_tests::table};
 
 fn splitter(mut codec: Value, remove: &[&str], hash: &[&str]) -> FrameSplitter {
     codec["redact"] = json!({ "remove": remove, "hash": hash, "key": hash.first().map(|_| json!({ "env": "K" })) });
@@ -57,6 +57,16 @@ fn a_hash_depends_only_on_the_key_and_the_value() {
     let (text, _) =
         redacted(&mut splitter(json!({}), &["/x"], &["/e"]), r#"{"e":[7,"7","\u0037",null,{"a":7,"x":7}]}"#);
     assert_eq!(text, json!({ "e": [hash, hash, hash, null, { "a": hash }] }).to_string());
+}
+
+#[test]
+fn an_empty_string_and_a_nil_element_are_not_hashed() {
+    assert_eq!(redacted(&mut splitter(json!({}), &[], &["/e"]), r#"{"e":""}"#).0, r#"{"e":""}"#);
+    let xml = splitter(json!({ "decode": "xml" }), &[], &["/e"]);
+    let hash = HashKey::new("key").hash("x");
+    let message = json!({ "e": [{ "@xsi:nil": "true" }, { "@xsi:nil": "x" }] }).to_string();
+    let frame = xml.redacted(Frame { bytes: message.as_bytes().into(), defect: None });
+    assert_eq!(&*frame.bytes, json!({ "e": [{ "@xsi:nil": "true" }, { "@xsi:nil": hash }] }).to_string().as_bytes());
 }
 
 #[test]
