@@ -7,7 +7,7 @@ use hyper::{HeaderMap, header::CONTENT_TYPE};
 use tenure_codec::{compression::decompress_message, conversion::Converter};
 use tenure_document::flow::{
     Spec,
-    spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES},
+    spec::{BinaryFormat, Codec, Compression, DEFAULT_MAX_MESSAGE_BYTES, RecordFraming},
 };
 use tenure_net::http::{charset, content_compression};
 use tenure_system::encoding::to_utf8;
@@ -67,6 +67,23 @@ pub fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
     to_utf8(&body, named).map_or(body, Bytes::from)
 }
 
+/// Converts the body to UTF-8, unless the codec needs its original bytes.
+fn for_codec(codec: &Codec, body: Bytes, headers: &HeaderMap) -> Bytes {
+    let is_xml_text = codec.binary_format() == Some(&BinaryFormat::Xml)
+        && !matches!(codec.framing(), Some(RecordFraming::LengthPrefix(_)));
+    let is_converted = !codec.reads_raw_bytes() || is_xml_text && !shows_xml_encoding(&body);
+    if is_converted { as_utf8(body, headers) } else { body }
+}
+
+/// True if the codec finds the encoding of an XML document without a header, or if the document is in UTF-8.
+fn shows_xml_encoding(body: &[u8]) -> bool {
+    let declaration = body.strip_prefix(b"<?xml").and_then(|rest| rest.split(|byte| *byte == b'>').next());
+    // UTF-16 and UTF-32 have a NUL in their first character.
+    body.iter().take(4).any(|byte| *byte == 0)
+        || declaration.is_some_and(|text| text.windows(8).any(|word| word == b"encoding"))
+        || std::str::from_utf8(body).is_ok()
+}
+
 /// Decompresses, converts and validates the request's body.
 pub(super) async fn prepare(
     spec: &Arc<Spec>,
@@ -75,7 +92,7 @@ pub(super) async fn prepare(
     request: &IngestRequest,
 ) -> Result<Bytes, Ingested> {
     let IngestRequest { headers, body, .. } = request;
-    let convert = |body| if spec.codec.reads_raw_bytes() { body } else { as_utf8(body, headers) };
+    let convert = |body| for_codec(&spec.codec, body, headers);
     let compression = content_compression(headers).map_err(|_| {
         let why = "the Content-Encoding is not supported; use one of gzip, deflate and zstd, or no compression";
         Ingested::Refused(BodyRejection::UnknownEncoding(why.to_owned()))
@@ -121,6 +138,18 @@ fn unpack(format: Compression, body: &[u8]) -> Result<Bytes, BodyRejection> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_charset_of_a_request_applies_to_xml_that_does_not_show_its_encoding() {
+        let codec: Codec = serde_json::from_str(r#"{"ndjson": {"decode": "xml"}}"#).unwrap();
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_TYPE, "text/xml; charset=windows-1251".parse().unwrap());
+        let converted = |body: &'static [u8]| for_codec(&codec, Bytes::from_static(body), &headers);
+        assert_eq!(converted(b"<a>\xe4\xe0</a>"), "<a>да</a>".as_bytes());
+        for body in [&b"<?xml version='1.0' encoding='latin1'?><a>\xe4</a>"[..], b"\xff\xfe\0\0<\0\0\0"] {
+            assert_eq!(converted(body), body);
+        }
+    }
 
     #[test]
     fn a_flow_cannot_queue_more_decompressed_bytes_than_its_budget() {
