@@ -1,6 +1,7 @@
 //! The data that passes from a source to a sink: rows, rejected records, positions and batches.
 
 pub(crate) mod context;
+mod copy;
 pub(crate) mod identity;
 pub(crate) mod originals;
 pub mod routing;
@@ -10,10 +11,12 @@ pub mod text;
 use std::{any::Any, fmt, sync::Arc};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tenure_document::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES};
 
 pub use self::{
     context::{RejectedContext, RejectionStage, StoredDetails},
+    copy::BatchCopy,
     identity::{PositionTag, RecordHash},
     originals::RejectionGuard,
 };
@@ -70,7 +73,7 @@ pub struct Rows {
     last: u32,
     /// The records from which the rows were made. They are kept only for a sink that can reject rows.
     originals: Option<Box<Originals>>,
-    /// The contents after [`Rows::share`]. The other fields are then empty.
+    /// The contents after `share`. The other fields are then empty.
     shared: Option<Arc<Rows>>,
 }
 
@@ -78,7 +81,7 @@ pub struct Rows {
 const MAX_FIRST_ROW_BYTES: usize = 512;
 
 /// A cell as stored in [`Rows`]: its type, and the range of its value in the shared text.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 struct StoredCell {
     kind: CellKind,
     start: usize,
@@ -86,7 +89,7 @@ struct StoredCell {
     length: u32,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 enum CellKind {
     /// The record has no such field.
     Absent,
@@ -131,7 +134,7 @@ pub struct Row<'a> {
 
 impl Rows {
     /// Makes cloning the rows cheap. They are complete, so only [`Rows::replace`] may change them afterwards.
-    pub fn share(&mut self) {
+    fn share(&mut self) {
         // A clone would otherwise keep a buffer that was reserved for many more rows.
         if self.spare_bytes() > self.weight() + 2 * MAX_FIRST_ROW_BYTES {
             *self = self.clone();
@@ -145,7 +148,7 @@ impl Rows {
     }
 
     /// Returns the memory that the rows use in addition to their [weight](Rows::weight).
-    pub fn spare_bytes(&self) -> usize {
+    fn spare_bytes(&self) -> usize {
         let Rows { text, cells, .. } = self.contents();
         text.capacity() - text.len() + (cells.capacity() - cells.len()) * size_of::<StoredCell>()
     }

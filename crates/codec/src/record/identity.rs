@@ -62,7 +62,7 @@ impl RecordHash {
 }
 
 /// A [`RecordHash`] that is valid for only one position. The default value has no hash.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct PositionTag(u64);
 
 impl PositionTag {

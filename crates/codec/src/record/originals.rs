@@ -4,6 +4,8 @@
 
 use std::{ops::Range, sync::Arc};
 
+use serde::{Deserialize, Serialize};
+
 use super::{
     Cell, Extent, Rejected, Rows,
     context::{EnclosingMessage, Nesting, RejectedContext, RejectionStage},
@@ -39,8 +41,8 @@ pub(super) struct Originals {
 }
 
 /// The place of a record in the rows' buffer, and its index in an `each` array.
-#[derive(Clone, Copy)]
-struct OriginalSpan {
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct OriginalSpan {
     start: u32,
     length: u32,
     index: u32,
@@ -54,6 +56,30 @@ struct RowSection {
     /// The places of the two parts of an [`EnclosingMessage`] in the rows' buffer.
     message: Option<[Range<usize>; 2]>,
     nesting: Option<Box<Nesting>>,
+}
+
+impl Originals {
+    pub(super) fn spans(&self) -> &[OriginalSpan] {
+        &self.spans
+    }
+
+    /// Returns a copy of everything else, unless there is nothing else.
+    pub(super) fn without_spans(&self) -> Option<Box<Originals>> {
+        let Originals { spans: _, sections, arrival, guard, copied: _ } = self;
+        (!sections.is_empty() || arrival.is_some() || guard.is_some()).then(|| {
+            let (sections, arrival, guard) = (sections.clone(), arrival.clone(), guard.clone());
+            Box::new(Originals { sections, arrival, guard, ..Originals::default() })
+        })
+    }
+
+    /// Joins the results of [`Originals::without_spans`] and [`Originals::spans`].
+    pub(super) fn with_spans(rest: Option<Box<Originals>>, spans: Vec<OriginalSpan>) -> Option<Box<Originals>> {
+        (rest.is_some() || !spans.is_empty()).then(|| Box::new(Originals { spans, ..*rest.unwrap_or_default() }))
+    }
+
+    pub(super) fn size(&self) -> usize {
+        size_of::<Originals>() + size_of_val(self.spans.as_slice()) + size_of_val(self.sections.as_slice())
+    }
 }
 
 impl Rows {

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tenure_codec::record::{Batch, Position, PositionTag};
+use tenure_codec::record::{Batch, BatchCopy, Position, PositionTag};
 use tenure_document::moment::Moment;
 use tenure_flow_rules::gap::LostCommits;
 
@@ -10,8 +10,6 @@ use tenure_flow_rules::gap::LostCommits;
 pub(super) const COPY_PERIOD: Duration = Duration::from_secs(30);
 /// How long the number of a batch's records is kept, in the same way.
 const COUNT_PERIOD: Duration = Duration::from_secs(180);
-/// The memory that a copy uses in addition to its [weight](Batch::weight).
-const COPY_OVERHEAD_BYTES: usize = 512;
 
 /// The latest commits of one flow. Without copies, it has only the number of the last one.
 #[derive(Default)]
@@ -21,7 +19,7 @@ pub(super) struct CommitLog {
     /// One entry for each of the latest batches, up to `seq`.
     counts: VecDeque<CommitCount>,
     /// Copies of the latest of those batches.
-    copies: VecDeque<Batch>,
+    copies: VecDeque<BatchCopy>,
     /// The memory that `copies` uses.
     bytes: usize,
     /// The last position of the batches before `copies`.
@@ -44,7 +42,7 @@ struct CommitCount {
 struct Submitted {
     at: Moment,
     /// The batch, or only its position if there was no room for it.
-    copy: Batch,
+    copy: BatchCopy,
     is_complete: bool,
     /// See [`Batch::is_beside_feed`]. If such a batch is lost, its records are still rejected, or are fetched again.
     is_replay: bool,
@@ -66,10 +64,6 @@ impl CommitCount {
     }
 }
 
-fn size(batch: &Batch) -> usize {
-    batch.weight() + batch.rows.spare_bytes() + COPY_OVERHEAD_BYTES
-}
-
 impl CommitLog {
     pub(super) fn seq(&self) -> u64 {
         self.seq
@@ -86,10 +80,9 @@ impl CommitLog {
         }
         let (is_replay, fits) = (batch.is_beside_feed(), batch.weight() <= room);
         let copy = if fits && !is_replay {
-            batch.rows.share();
-            Batch { may_wait: false, tap: Default::default(), ..batch.clone() }
+            BatchCopy::of(batch)
         } else {
-            Batch { position: batch.position.clone(), tag: batch.tag, ..Batch::default() }
+            BatchCopy::of_position(batch.position.clone(), batch.tag)
         };
         let is_complete = fits || is_replay;
         self.unconfirmed = Some(Box::new(Submitted { at: now, copy, is_complete, is_replay }));
@@ -102,7 +95,7 @@ impl CommitLog {
         let Submitted { at, copy, is_complete, is_replay } = *submitted;
         self.seq = seq;
         self.counts.push_back(CommitCount::new(if is_replay { Some(0) } else { records }, at));
-        self.bytes += size(&copy);
+        self.bytes += copy.size();
         self.copies.push_back(copy);
         self.trim(at, if is_complete { room } else { 0 });
     }
@@ -113,8 +106,10 @@ impl CommitLog {
             && (self.bytes > room || now.since(count.at()) >= COPY_PERIOD)
             && let Some(copy) = self.copies.pop_front()
         {
-            self.bytes -= size(&copy);
-            (self.position, self.tag) = (copy.position.or(self.position.take()), copy.tag);
+            self.bytes -= copy.size();
+            let (position, tag) = copy.position();
+            position.into_iter().for_each(|position| self.position.get_or_insert_default().set(position));
+            self.tag = tag;
         }
         while self.counts.front().is_some_and(|count| now.since(count.at()) >= COUNT_PERIOD) {
             self.counts.pop_front();
@@ -129,7 +124,7 @@ impl CommitLog {
     pub(super) fn forget_contents(&mut self) {
         (self.copies, self.bytes, self.position) = (VecDeque::new(), 0, None);
         if let Some(submitted) = &mut self.unconfirmed {
-            (submitted.copy, submitted.is_complete) = (Batch::default(), false);
+            (submitted.copy, submitted.is_complete) = (BatchCopy::of(&mut Batch::default()), false);
         }
     }
 
@@ -162,9 +157,9 @@ impl CommitLog {
         self.seq -= batches;
         // Without their position, the jump to the next record would be counted as a second loss.
         if let Some(position) = self.position.take_if(|_| batches > 0) {
-            let copy = Batch { position: Some(position), tag: self.tag, ..Batch::default() };
+            let copy = BatchCopy::of_position(Some(position), self.tag);
             self.counts.insert(start, CommitCount::new(Some(0), now));
-            self.bytes += size(&copy);
+            self.bytes += copy.size();
             self.copies.push_front(copy);
             self.seq += 1;
         }
@@ -173,9 +168,9 @@ impl CommitLog {
     }
 
     /// Returns the batch that follows the sink's batch `seq`, unless the sink has all of them.
-    pub(super) fn copy_after(&self, seq: u64) -> Option<&Batch> {
+    pub(super) fn copy_after(&self, seq: u64) -> Option<Batch> {
         let behind = usize::try_from(self.seq.checked_sub(seq)?).ok()?;
-        self.copies.get(self.copies.len().checked_sub(behind)?)
+        self.copies.get(self.copies.len().checked_sub(behind)?).map(BatchCopy::to_batch)
     }
 
     pub(super) fn restart_at(&mut self, seq: u64) {
@@ -213,7 +208,7 @@ mod tests {
 
     /// Returns the position and the number of rows of each batch that follows the batch `found`.
     fn repair(log: &CommitLog, found: u64) -> Vec<(u64, usize)> {
-        let summary = |copy: &Batch| (copy.position.as_ref().map_or(0, |it| it.0.parse().unwrap()), copy.rows.len());
+        let summary = |copy: Batch| (copy.position.as_ref().map_or(0, |it| it.0.parse().unwrap()), copy.rows.len());
         (found..).map_while(|seq| log.copy_after(seq)).map(summary).collect()
     }
 
@@ -244,9 +239,9 @@ mod tests {
 
     #[test]
     fn the_copies_never_exceed_their_room() {
-        let room = 3 * size(&batch(1));
+        let room = 3 * BatchCopy::of(&mut batch(10)).size();
         let mut log = log(10, room);
-        assert_eq!(log.bytes(), room);
+        assert_eq!(log.copies.len(), 3);
         log.submit(11, &mut batch(11), 10, second(11));
         log.confirm(11, Some(2), room);
         assert_eq!((log.bytes(), log.compare(9, second(12)).and_then(|lost| lost.records)), (0, Some(4)));

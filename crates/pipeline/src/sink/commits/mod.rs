@@ -312,7 +312,7 @@ impl FlowCommits {
 
     /// Returns the batch to write after the sink's batch `seq`, unless the sink has all batches.
     pub(crate) fn copy_after(&self, seq: u64) -> Option<Batch> {
-        self.state.lock().log.copy_after(seq).cloned()
+        self.state.lock().log.copy_after(seq)
     }
 
     /// Discards the copies of the batches after the sink's batch `seq`, and returns what is lost with them.
