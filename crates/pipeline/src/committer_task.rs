@@ -72,7 +72,7 @@ pub struct Group<P> {
 
 /// A request from a flow's handle to the committer task.
 enum HandleRequest<P> {
-    Submit(Submission<P>, oneshot::Sender<Written>),
+    Submit(Arc<Submission<P>>, oneshot::Sender<Written>),
     Withdraw(FlowId, Ticket),
     Hurry(FlowId),
 }
@@ -150,7 +150,7 @@ impl<P: Payload> Group<P> {
         // The task must see a strict flow's deadline at once, even if the batch itself may wait.
         let is_urgent = !submission.load.may_wait() || submission.until.is_some();
         let (reply, receiver) = oneshot::channel();
-        if self.requests.send(HandleRequest::Submit(submission, reply)).is_err() {
+        if self.requests.send(HandleRequest::Submit(Arc::new(submission), reply)).is_err() {
             return gone();
         }
         if is_urgent {

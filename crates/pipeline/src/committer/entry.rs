@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, ops::Range, sync::Arc};
 
+use smallvec::SmallVec;
 use tenure_codec::record::PositionTag;
 use tenure_document::{
     flow::{Reason, reason::Code},
@@ -128,7 +129,7 @@ pub struct Member<P> {
     /// The flow's submission.
     pub submission: Arc<Submission<P>>,
     /// The ranges of rows to write, in order.
-    pub rows: Vec<Range<usize>>,
+    pub rows: SmallVec<[Range<usize>; 1]>,
     /// The rows to store as rejected records instead, each with the sink's error message.
     pub rejected_rows: Vec<RejectedRow>,
 }
@@ -185,10 +186,10 @@ fn stop_reason(what: fmt::Arguments<'_>, error: &str) -> Reason {
 }
 
 impl<P: Payload> Entry<P> {
-    pub(super) fn new(now: Moment, submission: Submission<P>) -> Entry<P> {
+    pub(super) fn new(now: Moment, submission: Arc<Submission<P>>) -> Entry<P> {
         let rejected_rows = submission.load.invalid_rows().to_vec();
         Entry {
-            submission: Arc::new(submission),
+            submission,
             since: now,
             sent: None,
             sent_earlier: Vec::new(),
@@ -241,10 +242,14 @@ impl<P: Payload> Entry<P> {
     }
 
     pub(super) fn full_member(&self) -> Member<P> {
-        self.member(all_but(self.submission.load.rows(), &self.rejected_rows))
+        match (self.submission.load.rows(), &self.rejected_rows[..]) {
+            (rows @ 1.., []) => self.member(SmallVec::from_elem(0..rows, 1)),
+            (rows, rejected) => self.member(all_but(rows, rejected)),
+        }
     }
 
-    pub(super) fn member(&self, rows: Vec<Range<usize>>) -> Member<P> {
+    pub(super) fn member(&self, rows: impl Into<SmallVec<[Range<usize>; 1]>>) -> Member<P> {
+        let rows = rows.into();
         Member { submission: Arc::clone(&self.submission), rows, rejected_rows: self.rejected_rows.clone() }
     }
 

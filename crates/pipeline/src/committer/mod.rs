@@ -210,7 +210,7 @@ pub enum Fault {
 #[derive(Debug)]
 pub enum Input<P> {
     /// A flow submits a batch to be made durable.
-    Submit(Submission<P>),
+    Submit(Arc<Submission<P>>),
     /// The caller has stopped waiting for this submission. The submission is dropped if it has not been sent to the
     /// sink yet. Otherwise it may still be committed.
     Withdraw(FlowId, Ticket),
@@ -409,7 +409,7 @@ impl<P: Payload> Committer<P> {
         [end, later, start].into_iter().flatten().filter(|moment| *moment > now).min()
     }
 
-    fn submit(&mut self, now: Moment, submission: Submission<P>) {
+    fn submit(&mut self, now: Moment, submission: Arc<Submission<P>>) {
         if let Some(until) = &submission.until {
             match self.deadlines.iter_mut().find(|(known, _)| known.is_shared_with(until)) {
                 Some((_, tickets)) => drop(tickets.insert(submission.ticket)),

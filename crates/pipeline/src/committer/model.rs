@@ -248,7 +248,7 @@ impl World {
         self.tickets += 1;
         self.waiting.insert(ticket, ((flow.clone(), seq), rows));
         let (target, load) = ("t".into(), Arc::new(Rows(rows, rows % 2 == 1)));
-        self.step(Input::Submit(Submission { ticket, flow, token, holder: US, seq, target, until: None, load }));
+        self.step(Input::Submit(Submission { ticket, flow, token, holder: US, seq, target, until: None, load }.into()));
     }
 
     fn result(&mut self, which: usize, fault: InjectedFault) {

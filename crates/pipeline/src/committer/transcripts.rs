@@ -103,7 +103,7 @@ impl Scenario {
             until,
             load: Arc::new(Rows(rows, self.may_wait)),
         };
-        self.step(Input::Submit(submission))
+        self.step(Input::Submit(submission.into()))
     }
 
     fn done(&mut self, batch: u64) -> Vec<String> {
