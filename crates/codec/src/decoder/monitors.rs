@@ -17,11 +17,12 @@ use crate::{
 /// The detectors of one flow.
 #[derive(Debug)]
 pub(super) struct Monitors {
-    data: DataMonitor,
+    pub(super) data: DataMonitor,
     numbering: Option<Box<Numbering>>,
     times: Option<Box<RecordTimes>>,
     /// The position with which the next row is compared, if that row is sampled.
     before_sample: Option<Box<Position>>,
+    may_go_back: bool,
     /// Present until the first positions after a gap have been recorded.
     pub(super) opening: Option<Box<Opening>>,
 }
@@ -35,6 +36,7 @@ impl Monitors {
     pub(super) fn new(spec: &Spec, stored: Option<&Position>) -> Box<Monitors> {
         Box::new(Monitors {
             before_sample: stored.filter(|_| may_go_back(spec)).cloned().map(Box::new),
+            may_go_back: may_go_back(spec),
             data: DataMonitor::default(),
             numbering: Numbering::of(spec, stored),
             times: RecordTimes::of(spec),
@@ -130,7 +132,7 @@ impl FrameDecoder {
     }
 
     /// Samples the batch that is about to be written, at the time `unix_millis`. Returns false if it is not sampled.
-    pub fn sample(&mut self, batch: &Batch, spec: &Spec, unix_millis: impl FnOnce() -> i64) -> bool {
+    pub fn sample(&mut self, batch: &Batch, unix_millis: impl FnOnce() -> i64) -> bool {
         let monitors = &mut *self.records.monitors;
         let Some(last) =
             batch.rows.len().checked_sub(1).filter(|_| monitors.data.drift.get_or_insert_default().takes_sample())
@@ -143,7 +145,7 @@ impl FrameDecoder {
             time.into_iter()
                 .for_each(|time| monitors.data.drift.get_or_insert_default().note_time(column, time, clock));
         }
-        monitors.before_sample = batch.position.as_ref().filter(|_| may_go_back(spec)).cloned().map(Box::new);
+        monitors.before_sample = batch.position.as_ref().filter(|_| monitors.may_go_back).cloned().map(Box::new);
         true
     }
 

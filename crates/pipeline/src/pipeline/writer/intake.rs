@@ -286,7 +286,7 @@ impl Intake {
         self.sent.extent = is_large.then(|| Box::new(self.pending.rows.extent()));
         (self.other_bytes, self.is_file_full) = (0, false);
         self.decoder.submit();
-        if self.decoder.sample(&self.pending, &parts.spec, || parts.world.unix_micros() / 1_000) {
+        if self.decoder.sample(&self.pending, || parts.world.unix_micros() / 1_000) {
             parts.gauge.set_findings(self.decoder.findings());
         }
         match &self.secrets {

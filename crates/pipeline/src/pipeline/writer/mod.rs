@@ -324,7 +324,8 @@ impl Writer {
                 }
                 if is_of_feed {
                     // An older record does not show that a new connection has repeated the old one.
-                    self.stored.skipped_rows = if parts.spec.sink.skips_conflicts() { skipped as u32 } else { 0 };
+                    self.stored.skipped_rows =
+                        if skipped > 0 && parts.spec.sink.skips_conflicts() { skipped as u32 } else { 0 };
                     self.feed_committed(rows + skipped, position, reader, parts);
                 }
                 if rows + skipped > 0 {
