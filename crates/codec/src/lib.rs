@@ -7,5 +7,6 @@ pub mod decoder;
 pub mod stored_error;
 pub mod list;
 pub mod numbers;
+pub mod prefetch;
 pub mod record;
 pub mod timestamp;

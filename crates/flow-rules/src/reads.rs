@@ -2,16 +2,55 @@
 
 use std::time::Duration;
 
-use tenure_document::flow::{Document, spec::Column};
+use tenure_document::{
+    flow::{
+        Document,
+        spec::{Column, SourceKind},
+    },
+    moment::Moment,
+};
 
-use crate::backlog::is_live;
-
-/// The longest delay until a flow is notified of new data. Rows wait much longer than this for their commit.
+/// The pause between two rounds of the thread that reads slow feeds. Rows wait much longer than this for their commit.
 pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
 /// The longest time for which a flow stops reading while it waits for a commit. Most commits come earlier.
 pub const MAX_READ_PAUSE: Duration = Duration::from_millis(200);
 /// A flow that has read this much for one batch keeps reading during the write, because its socket might fill up.
 pub const MIN_OVERLAPPED_BYTES: u32 = 32 * 1024;
+/// The longest time for which that thread works in one round. The flows that it has not reached by then leave it.
+pub const MAX_ROUND_DURATION: Duration = Duration::from_millis(30);
+/// A feed is slow if it sends at most this much in each [`RATE_PERIOD`].
+const MAX_SLOW_BYTES: u64 = 128 * 1024;
+const RATE_PERIOD: Duration = Duration::from_secs(1);
+/// How long a flow stays away from the shared thread after it has had to leave.
+const REJOIN_DELAY: Duration = Duration::from_secs(3);
+
+/// Decides whether a flow runs on the thread that reads slow feeds, or in a task of its own.
+#[derive(Debug, Default)]
+pub struct ThreadChoice {
+    period_end: Moment,
+    /// The number of bytes that the flow had read when the period began.
+    bytes_before: u64,
+    not_before: Moment,
+}
+
+impl ThreadChoice {
+    /// Notes the number of bytes that the flow has read so far. Returns true if the flow may share the thread.
+    pub fn may_share(&mut self, now: Moment, bytes: u64) -> bool {
+        let is_fast = bytes - self.bytes_before > MAX_SLOW_BYTES;
+        if is_fast {
+            self.leave(now);
+        }
+        if is_fast || now >= self.period_end {
+            (self.period_end, self.bytes_before) = (now.after(RATE_PERIOD), bytes);
+        }
+        now >= self.not_before
+    }
+
+    /// Keeps the flow away from the shared thread for a while.
+    pub fn leave(&mut self, now: Moment) {
+        self.not_before = now.after(REJOIN_DELAY);
+    }
+}
 
 /// Returns whether a flow that [may delay its reads](may_delay_reads) stops reading while a batch is written. The next
 /// batch cannot be written before that commit, so one read after it adds no latency.
@@ -24,12 +63,13 @@ pub fn pauses_reads(records: usize, is_full: bool, read_bytes: u32) -> bool {
 
 /// Returns whether the flow's data may wait in its socket.
 ///
-/// A live feed would lose that data when it stops, and a column with the time of arrival would be wrong. An upstream
-/// may wait for a reply before it sends more, and a late pong would count as missing. The rows for any other sink than a
+/// A column with the time of arrival would be wrong, and two connections are compared by those times. An upstream may
+/// wait for a reply before it sends more, and a late pong would count as missing. The rows for any other sink than a
 /// database, or for a sink with `linger: 0s`, are expected at once.
 pub fn may_delay_reads(flow: &Document) -> bool {
     let is_arrival = |column: &Column| matches!(column, Column::Meta(_));
-    !is_live(flow)
+    matches!(flow.source.given().next(), Some(SourceKind::Tcp(_) | SourceKind::WebSocket(_)))
+        && flow.continuity.is_none()
         && flow.source.control_messages().answers.iter().all(|rule| rule.send.is_none())
         && flow.source.control_messages().keepalive.is_none_or(|keepalive| keepalive.timeout.is_none())
         && flow.sink.database().is_some()
@@ -53,13 +93,26 @@ mod tests {
     }
 
     #[test]
-    fn only_a_feed_that_resumes_into_a_database_without_needing_exact_times_is_read_later() {
+    fn only_a_feed_into_a_database_without_needing_exact_times_is_read_later() {
         let sqlite = |field: &str, value: Value| json!({"sqlite": {"path": "x", "table": "t", field: value}});
         assert!(may_delay("FROM {position}", sqlite("linger", json!("1s"))));
-        assert!(!may_delay("SUBSCRIBE", sqlite("linger", json!("1s"))));
+        assert!(may_delay("SUBSCRIBE", sqlite("linger", json!("1s"))));
         assert!(!may_delay("FROM {position}", sqlite("linger", json!("0s"))));
         assert!(!may_delay("FROM {position}", sqlite("columns", json!({"at": {"meta": "received_at"}}))));
         assert!(!may_delay("FROM {position}", json!({"stdout": {}})));
+    }
+
+    #[test]
+    fn a_flow_shares_the_thread_only_while_its_feed_is_slow() {
+        let (mut choice, mut total) = (ThreadChoice::default(), 0);
+        let mut read = |millis, bytes| {
+            total += bytes;
+            choice.may_share(Moment(millis), total)
+        };
+        assert!((0..100).all(|tenth| read(tenth * 100, MAX_SLOW_BYTES / 10)));
+        assert!(!read(10_000, MAX_SLOW_BYTES + 1));
+        assert!((101..200).all(|tenth| !read(tenth * 100, MAX_SLOW_BYTES / 9)));
+        assert!(read(23_000, 1));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::{
     loss::LossReport,
     pipeline::{self, LiveFeeds, Parts, WarmUp, drive, memory::MemoryBudget},
     sink::{ClaimError, FenceStates, SinkOpener, archive::Archive},
-    source::Opener,
+    source::{Opener, PipelineView},
     stop::StopSignal,
     world::World,
 };
@@ -87,11 +87,13 @@ impl Connectors {
         let flow = self.sinks.open(Arc::clone(&spec)).then(move |sink| match opener.room().and(sink) {
             Ok(sink) => {
                 let parts = Parts { grant, spec, sink, opener, world, memory, stop, gauge, on_phase };
-                match (parts.sink.driver(), feed) {
+                let Parts { spec, opener, world, gauge, .. } = parts.clone();
+                let pipeline = match (parts.sink.driver(), feed) {
                     (Some(driver), _) => drive(driver, parts).boxed(),
                     (None, Some(feed)) => pipeline::run_buffered(parts, feed),
                     (None, None) => pipeline::run(parts).boxed(),
-                }
+                };
+                opener.run(pipeline, &PipelineView { spec: &spec, gauge: &gauge, world: &world })
             }
             Err(reason) => ready(Exit::Failed(reason)).boxed(),
         });

@@ -1,5 +1,5 @@
 //! The counters and the phase of a running flow. What a pipeline reads, stores or drops never depends on them. Only
-//! its reports do, and the delay of a file that a user is waiting for.
+//! its reports do, the thread that it runs on, and the delay of a file that a user is waiting for.
 
 use std::{
     num::NonZeroU32,
@@ -69,6 +69,8 @@ pub struct Gauge {
     pub sparse_columns: AtomicU64,
     /// Whether a source that repeats its request has read a complete response, and waits to send the next request.
     pub is_between_requests: AtomicBool,
+    /// Whether the pipeline is only reading and writing, and its source [may be read late](crate::source::Source).
+    pub may_run_late: AtomicBool,
     /// Whether the sink has a position, so that a requested seek is no longer needed.
     pub is_seek_done: AtomicBool,
     /// Whether the requested replay of rejected records has finished.

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures_util::task::AtomicWaker;
+use tenure_codec::prefetch::prefetch;
 
 /// How a pipeline should stop. A greater value is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -67,6 +68,10 @@ impl StopSignal {
         // the task.
         self.0.watcher.register(cx.waker());
         self.get()
+    }
+
+    pub(crate) fn prefetch(&self) {
+        prefetch(&*self.0);
     }
 
     /// Wakes the task that watches the signal, without requesting anything.

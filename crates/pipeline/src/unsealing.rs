@@ -13,13 +13,14 @@ use tenure_document::{
     },
     id::FlowId,
 };
+use tenure_flow_rules::supervisor::Exit;
 use tenure_net::download::Download;
 use tenure_system::{keyring, keyring::KeySource};
 use tracing::debug;
 
 use crate::{
     sink::{FenceStates, FlowSink, SinkOpener},
-    source::{ConverterLoading, Opener, Source, SourceSecrets},
+    source::{ConverterLoading, Opener, PipelineView, Source, SourceSecrets},
 };
 
 /// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow to that opener.
@@ -64,6 +65,10 @@ async fn with_open_sink(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spe
 impl<T: Opener + 'static> Opener for Unsealing<T> {
     fn room(&self) -> Result<(), Reason> {
         self.inner.room()
+    }
+
+    fn run(&self, pipeline: BoxFuture<'static, Exit>, view: &PipelineView<'_>) -> BoxFuture<'static, Exit> {
+        self.inner.run(pipeline, view)
     }
 
     fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {

@@ -449,7 +449,11 @@ impl<L: DuplexSource> Source for Conversation<L> {
         self.keepalive_timer.is_some() || !self.replies.is_empty() || self.line.needs_polling()
     }
 
-    fn may_pause(&self) -> bool {
-        self.line.may_pause()
+    fn may_delay_reads(&self) -> bool {
+        self.line.may_delay_reads()
+    }
+
+    fn has_delayed_data(&mut self) -> bool {
+        self.line.has_delayed_data()
     }
 }

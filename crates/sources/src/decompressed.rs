@@ -122,8 +122,12 @@ impl Source for Decompressed {
         self.line.needs_polling()
     }
 
-    fn may_pause(&self) -> bool {
-        self.line.may_pause()
+    fn may_delay_reads(&self) -> bool {
+        self.line.may_delay_reads()
+    }
+
+    fn has_delayed_data(&mut self) -> bool {
+        self.line.has_delayed_data()
     }
 }
 

@@ -32,7 +32,7 @@ mod read_ahead;
 mod registry;
 mod request;
 mod saved;
-mod slow_reactor;
+mod reader_thread;
 mod spawner;
 mod tcp;
 #[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]

@@ -14,7 +14,7 @@ use tenure_document::flow::{
     reason::Code,
     spec::{Document, HttpSource, LoginParam, OAuth2Login, SourceKind, Step},
 };
-use tenure_flow_rules::{reads::may_delay_reads, upstream::Limit};
+use tenure_flow_rules::{supervisor::Exit, upstream::Limit};
 use tenure_net::{
     download::Download,
     http::{HttpClient, Route},
@@ -24,7 +24,9 @@ use tenure_net::{
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
 };
-use tenure_pipeline::source::{ConverterLoading, OPEN_TIMEOUT, Opener, Source, SourceSecrets, with_converter};
+use tenure_pipeline::source::{
+    ConverterLoading, OPEN_TIMEOUT, Opener, PipelineView, Source, SourceSecrets, with_converter,
+};
 use tenure_system::{access::FlowAccess, descriptors};
 use tokio::time::{Instant, timeout};
 
@@ -37,10 +39,10 @@ use crate::{
     ingest::Inlets,
     login::LoginCall,
     placeholders::{PlaceholderValues, add_time_and_signatures, fixed_values},
+    reader_thread::ReaderThread,
     registry::SchemaLoader,
     request,
     saved::{KeptLogins, SavedValue},
-    slow_reactor::SlowReactor,
     tcp, websocket,
     websocket::WebSocketTarget,
 };
@@ -56,8 +58,7 @@ pub struct Sources {
     tokens: TokenClient,
     refresh_tokens: Option<Arc<dyn RefreshTokenStore>>,
     logins: KeptLogins,
-    /// This is shared instead of cloned, because its clones count the connections.
-    reactor: Arc<SlowReactor>,
+    reader_thread: Arc<ReaderThread>,
     timeout_after: Duration,
     is_preview: bool,
 }
@@ -95,7 +96,7 @@ impl Sources {
             tokens: TokenClient::new(http),
             refresh_tokens: None,
             logins: KeptLogins::default(),
-            reactor: Arc::default(),
+            reader_thread: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
             is_preview: false,
         }
@@ -148,6 +149,10 @@ impl Sources {
 impl Opener for Sources {
     fn room(&self) -> Result<(), Reason> {
         descriptors::room()
+    }
+
+    fn run(&self, pipeline: BoxFuture<'static, Exit>, view: &PipelineView<'_>) -> BoxFuture<'static, Exit> {
+        self.reader_thread.run(pipeline, view)
     }
 
     fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
@@ -386,21 +391,21 @@ impl Sources {
             });
             Ok::<_, Reason>(script)
         };
-        let reactor = || may_delay_reads(document).then(|| SlowReactor::clone(&self.reactor));
+        let watch = || self.reader_thread.watch(document);
         // Each source's future is boxed, so that a flow which waits for its turn reserves no memory for any of them.
         let source = match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
                 let proxy = secrets.proxy(document)?;
                 let call = self.turn(call, &tcp.address, document).await;
                 let opening =
-                    Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.http.trust().clone(), call, reactor()));
+                    Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.http.trust().clone(), call, watch()));
                 self.with_timeout(opening).await?.await
             }
             Some(SourceKind::WebSocket(ws)) => {
                 let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
                 let call = self.turn(call, &target.address, document).await;
                 let opening =
-                    Box::pin(websocket::open(target, script(values, "")?, self.http.trust().clone(), call, reactor()));
+                    Box::pin(websocket::open(target, script(values, "")?, self.http.trust().clone(), call, watch()));
                 self.with_timeout(opening).await?.await
             }
             Some(SourceKind::Http(http)) => {

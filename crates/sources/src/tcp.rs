@@ -19,7 +19,7 @@ use crate::{
     bytes::poll_read,
     conversation::{Greeting, Script, begin},
     duplex::{DuplexSource, Outgoing},
-    slow_reactor::SlowReactor,
+    reader_thread::SocketWatch,
 };
 
 /// Connects, and performs the TLS handshake if configured.
@@ -29,17 +29,17 @@ pub(crate) async fn open(
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
-    reactor: Option<SlowReactor>,
+    watch: Option<SocketWatch>,
 ) -> Result<Greeting, Reason> {
     let stream = connect(proxy.as_ref(), &tcp.address).await?;
     if !tcp.tls {
-        return Ok(begin(Connection { stream, call, close: End::Closed, out: Vec::new(), reactor }, script));
+        return Ok(begin(Connection { stream, call, close: End::Closed, out: Vec::new(), watch }, script));
     }
     let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
     // A TLS session is large, and plain connections should not reserve memory for one.
     Box::pin(async move {
         let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
-        Ok(begin(Connection { stream, call, close: End::Record, out: Vec::new(), reactor }, script))
+        Ok(begin(Connection { stream, call, close: End::Record, out: Vec::new(), watch }, script))
     })
     .await
 }
@@ -52,11 +52,12 @@ struct Connection<S> {
     close: End,
     /// Bytes queued for sending.
     out: Vec<u8>,
-    reactor: Option<SlowReactor>,
+    watch: Option<SocketWatch>,
 }
 
 impl<S: FeedStream> Source for Connection<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        self.watch.iter_mut().for_each(|watch| watch.follow_flow(self.stream.socket()));
         if !self.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
@@ -84,8 +85,12 @@ impl<S: FeedStream> Source for Connection<S> {
         })
     }
 
-    fn may_pause(&self) -> bool {
-        self.reactor.as_ref().is_some_and(SlowReactor::has_many_connections)
+    fn may_delay_reads(&self) -> bool {
+        self.watch.as_ref().is_some_and(SocketWatch::may_delay_reads)
+    }
+
+    fn has_delayed_data(&mut self) -> bool {
+        self.watch.as_ref().is_some_and(|watch| watch.has_delayed_data(self.stream.socket()))
     }
 }
 
@@ -102,9 +107,7 @@ impl<S: FeedStream> DuplexSource for Connection<S> {
     }
 
     fn finish_hello(&mut self) {
-        if let Some(reactor) = &self.reactor {
-            reactor.adopt(self.stream.socket());
-        }
+        self.watch.iter_mut().for_each(|watch| watch.finish_hello(self.stream.socket()));
     }
 }
 

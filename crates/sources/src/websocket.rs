@@ -43,8 +43,8 @@ use crate::{
     frame_limit::FrameLimit,
     handshake::{Handshake, Request, perform},
     placeholders::PlaceholderValues,
+    reader_thread::SocketWatch,
     request::{address, headers, is_secure, uri},
-    slow_reactor::SlowReactor,
 };
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
@@ -168,7 +168,7 @@ pub(crate) async fn open(
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
-    reactor: Option<SlowReactor>,
+    watch: Option<SocketWatch>,
 ) -> Result<Greeting, Reason> {
     for _ in 0..=MAX_REDIRECTS {
         let WebSocketTarget { uri, address, route, place, .. } = &target;
@@ -176,12 +176,12 @@ pub(crate) async fn open(
         let next = if is_secure(uri) {
             let mut stream = trust.encrypt(route.files.clone(), address, stream, || call.was_closed()).await?;
             match perform(&mut stream, place, target.request(), &call).await? {
-                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, reactor).await,
+                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, watch).await,
                 Handshake::Redirected(next) => next,
             }
         } else {
             match perform(&mut stream, place, target.request(), &call).await? {
-                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, reactor).await,
+                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, watch).await,
                 Handshake::Redirected(next) => next,
             }
         };
@@ -196,7 +196,7 @@ async fn greet<S: FeedStream + 'static>(
     target: &WebSocketTarget,
     script: Script,
     call: ConnectionAttempt,
-    reactor: Option<SlowReactor>,
+    watch: Option<SocketWatch>,
 ) -> Result<Greeting, Reason> {
     let WebSocketTarget { place, max_message, .. } = target;
     let longest = *max_message as usize;
@@ -210,7 +210,7 @@ async fn greet<S: FeedStream + 'static>(
     })?;
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
     Ok(begin(
-        Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new(), reactor },
+        Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new(), watch },
         script,
     ))
 }
@@ -222,11 +222,12 @@ struct Socket<S> {
     is_finite: bool,
     /// Messages queued for sending.
     out: VecDeque<Message>,
-    reactor: Option<SlowReactor>,
+    watch: Option<SocketWatch>,
 }
 
 impl<S: FeedStream> Source for Socket<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        self.watch.iter_mut().for_each(|watch| watch.follow_flow(self.socket.get_mut().inner().socket()));
         if !self.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
@@ -264,8 +265,12 @@ impl<S: FeedStream> Source for Socket<S> {
         true
     }
 
-    fn may_pause(&self) -> bool {
-        self.reactor.as_ref().is_some_and(SlowReactor::has_many_connections)
+    fn may_delay_reads(&self) -> bool {
+        self.watch.as_ref().is_some_and(SocketWatch::may_delay_reads)
+    }
+
+    fn has_delayed_data(&mut self) -> bool {
+        self.watch.as_ref().is_some_and(|watch| watch.has_delayed_data(self.socket.get_mut().inner().socket()))
     }
 }
 
@@ -291,9 +296,7 @@ impl<S: FeedStream> DuplexSource for Socket<S> {
     }
 
     fn finish_hello(&mut self) {
-        if let Some(reactor) = &self.reactor {
-            reactor.adopt(self.socket.get_mut().inner().socket());
-        }
+        self.watch.iter_mut().for_each(|watch| watch.finish_hello(self.socket.get_mut().inner().socket()));
     }
 
     fn has_messages(&self) -> bool {

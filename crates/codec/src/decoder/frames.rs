@@ -10,7 +10,10 @@ use super::{
     Arrival, Decoded, Frame, FrameDefect, MAX_POSITION_BYTES, Mark, PositionKind, Repeats, charset, ndjson, opening,
     records::Records, replay, sample,
 };
-use crate::record::{Batch, Position, Rejected, RejectionStage};
+use crate::{
+    prefetch::prefetch,
+    record::{Batch, Position, Rejected, RejectionStage},
+};
 
 /// Extracts the sink's column values from the frames of one flow.
 #[derive(Debug)]
@@ -33,6 +36,21 @@ impl FrameDecoder {
             charset: None,
             records: Records::new(spec, committed),
         }
+    }
+
+    /// Prefetches the state that every batch needs.
+    #[inline]
+    pub fn prefetch(&self) {
+        prefetch(&*self.records.repeats);
+        prefetch(&*self.records.monitors);
+        self.records.positions.as_deref().into_iter().for_each(prefetch);
+    }
+
+    /// Prefetches the further state that a record needs. This waits for the result of [`FrameDecoder::prefetch`].
+    #[inline]
+    pub fn prefetch_for_record(&self) {
+        self.records.repeats.order.as_deref().into_iter().for_each(prefetch);
+        self.records.monitors.data.drift.as_deref().into_iter().for_each(prefetch);
     }
 
     /// Starts a new connection or response. `charset` is the encoding that the source declared for it.

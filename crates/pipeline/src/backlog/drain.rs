@@ -4,7 +4,7 @@ use std::{ops::Range, sync::atomic::Ordering, task::Context, time::Duration};
 
 use crc32c::crc32c;
 use futures_util::future::BoxFuture;
-use tenure_codec::{decoder::ConnectionMerge, record::Position};
+use tenure_codec::{decoder::ConnectionMerge, prefetch::prefetch, record::Position};
 use tenure_document::{
     flow::{Spec, spec::DatabaseAddress},
     moment::Moment,
@@ -113,6 +113,11 @@ impl Drain {
         }
         drop(flow);
         drain
+    }
+
+    pub(crate) fn prefetch(&self) {
+        prefetch(&*self.backlog.flow);
+        self.backlog.flow.lock().stretches.last().into_iter().for_each(prefetch);
     }
 
     pub(super) fn node(&self) -> &Backlogs {

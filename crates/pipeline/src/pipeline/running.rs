@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
+use tenure_codec::prefetch::prefetch;
 use tenure_document::flow::OnLeaseLoss;
 use tenure_flow_rules::supervisor::Exit;
 
@@ -63,6 +64,27 @@ impl<R: FeedReader> Pipeline<R> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Exit> {
+        self.prefetch();
+        let polled = self.take_steps(cx);
+        let may_run_late = polled.is_pending() && self.writer.ending.is_none() && self.reader.may_delay_reads();
+        self.parts.gauge.may_run_late.store(may_run_late, Ordering::Relaxed);
+        polled
+    }
+
+    /// Requests the flow's state in two steps, because the addresses for the second step are in that state.
+    fn prefetch(&self) {
+        let Parts { sink, gauge, stop, grant, .. } = &self.parts;
+        prefetch(&**sink);
+        prefetch(&**gauge);
+        prefetch(grant.flow.as_str());
+        stop.prefetch();
+        self.writer.prefetch();
+        self.reader.prefetch();
+        prefetch(sink.pacing());
+        self.writer.prefetch_for_record();
+    }
+
+    fn take_steps(&mut self, cx: &mut Context<'_>) -> Poll<Exit> {
         for _ in 0..MAX_STEPS_PER_POLL {
             if let Err(exit) = ready!(self.step(cx)) {
                 return Poll::Ready(exit);

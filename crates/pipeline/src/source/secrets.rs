@@ -347,8 +347,12 @@ impl Source for Guarded {
         self.source.needs_polling()
     }
 
-    fn may_pause(&self) -> bool {
-        self.source.may_pause()
+    fn may_delay_reads(&self) -> bool {
+        self.source.may_delay_reads()
+    }
+
+    fn has_delayed_data(&mut self) -> bool {
+        self.source.has_delayed_data()
     }
 }
 

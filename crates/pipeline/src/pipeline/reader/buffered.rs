@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use tenure_codec::prefetch::prefetch;
 use tenure_document::{
     flow::{Reason, reason::Code},
     moment::Moment,
@@ -38,7 +39,7 @@ use crate::{
 
 /// A stopping pipeline takes no more entries this long before it would be aborted, so that its last write can finish.
 const LAST_WRITE_ALLOWANCE: Duration = Duration::from_millis(1500);
-/// How long a stopping pipeline waits for a moment at which all messages have had their replies.
+/// How long a stopping pipeline waits for a moment at which all messages have been read and have had their replies.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A flow's reader, if it has one, while its pipeline has not claimed the fence yet.
@@ -130,6 +131,7 @@ impl UnclaimedReader {
                 waits_for_other_write: false,
                 is_limited: false,
                 awaits_leftover: true,
+                is_reading_rest: false,
                 acknowledges: parts.spec.source.control_messages().acknowledges(),
             },
             failure,
@@ -152,6 +154,8 @@ pub(in crate::pipeline) struct BufferedReader {
     awaits_leftover: bool,
     /// Whether the source replies to messages once they are stored.
     acknowledges: bool,
+    /// Whether a stop waits for data that was left in the socket to save reads.
+    is_reading_rest: bool,
 }
 
 /// Whether the writer gets further entries.
@@ -268,6 +272,17 @@ impl FeedReader for BufferedReader {
         }
     }
 
+    fn may_delay_reads(&self) -> bool {
+        self.live.reader.as_ref().is_some_and(|reader| reader.connection.may_delay_reads())
+    }
+
+    fn prefetch(&self) {
+        let Some(reader) = self.live.reader.as_deref() else { return };
+        prefetch(reader);
+        self.feeder.drain.prefetch();
+        reader.connection.source.as_deref().into_iter().for_each(prefetch);
+    }
+
     fn pass_queued(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> bool {
         if let Some(reader) = self.live.reader.as_ref().filter(|reader| reader.secrets.is_some()) {
             writer.use_secrets(&reader.secrets);
@@ -367,14 +382,15 @@ impl FeedReader for BufferedReader {
             let is_early = matches!(self.feeding, Feeding::Until(end) if end.since(now) + LAST_REPLY_TIMEOUT > allowed);
             let owes_replies = self.acknowledges && reader.connection.is_open() && reader.release_replies();
             let stays_open = may_continue && is_only_reader && is_needed && !reader.appender.is_replaced();
-            if !(stays_open || owes_replies && (is_early || is_needed)) {
+            self.is_reading_rest = is_early && self.feed.is_live() && reader.connection.has_delayed_data();
+            if !(stays_open || self.is_reading_rest || owes_replies && (is_early || is_needed)) {
                 reader.close();
             }
         }
     }
 
     fn abandon(&mut self, _: &mut Writer, is_urgent: bool, _: &Parts) {
-        self.feeding = Feeding::Abandoned;
+        (self.feeding, self.is_reading_rest) = (Feeding::Abandoned, false);
         let is_closed = self.live.closed().is_some();
         if let Some(reader) = self.live.reader.as_mut().filter(|_| is_urgent && is_closed) {
             reader.close();
@@ -383,7 +399,7 @@ impl FeedReader for BufferedReader {
     }
 
     fn poll_stopped(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_catching_up() {
+        if self.is_catching_up() || self.is_reading_rest {
             return Poll::Pending;
         }
         match &mut self.live.reader {

@@ -156,6 +156,14 @@ impl Connection {
         self.source.is_some() && matches!(self.step, Step::Reading | Step::Paused(_))
     }
 
+    pub(super) fn may_delay_reads(&self) -> bool {
+        self.is_open() && self.source.as_ref().is_some_and(|source| source.may_delay_reads())
+    }
+
+    pub(super) fn has_delayed_data(&mut self) -> bool {
+        self.is_open() && self.source.as_mut().is_some_and(|source| source.has_delayed_data())
+    }
+
     pub(super) fn is_waiting(&self) -> bool {
         matches!(self.step, Step::Waiting(_))
     }

@@ -22,6 +22,7 @@ use tenure_flow_rules::{
     attempts::{Attempts, Delivered, NextAttempt, NextRequest},
     backlog::{BacklogAdmission, ReadPace},
     grant::Validity,
+    reads::may_delay_reads,
     supervisor::INITIAL_BACKOFF,
 };
 use tracing::info;
@@ -270,7 +271,8 @@ impl LiveReader {
 
     /// Stops reading for good.
     pub(super) fn close(&mut self) {
-        if self.events.take().is_some() && self.may_read() {
+        // A source that is read late may have taken several messages from its socket at once.
+        if (self.events.take().is_some() || may_delay_reads(&self.spec)) && self.may_read() {
             self.read_remaining();
         }
         if self.connection.is_open() && self.connection.splitter.holds_lines() {

@@ -52,6 +52,12 @@ pub(super) trait FeedReader: Send {
     /// Returns what the writer needs to know to schedule its batches.
     fn state(&self) -> ReaderState;
 
+    /// True if the source is open, and [may be read late](crate::source::Source::may_delay_reads).
+    fn may_delay_reads(&self) -> bool;
+
+    /// Starts to load the reader's state into the processor's caches.
+    fn prefetch(&self);
+
     /// Passes entries that are waiting in the reader to the writer. Returns true if there were any.
     fn pass_queued(&mut self, cx: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> bool;
 

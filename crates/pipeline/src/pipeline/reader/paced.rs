@@ -4,6 +4,7 @@ mod reopening;
 
 use std::task::{Context, Poll, ready};
 
+use tenure_codec::prefetch::prefetch;
 use tenure_document::flow::Reason;
 use tenure_flow_rules::{
     attempts::{Attempts, NextRequest},
@@ -212,6 +213,16 @@ impl FeedReader for PacedReader {
         }
     }
 
+    fn may_delay_reads(&self) -> bool {
+        self.connection.may_delay_reads()
+    }
+
+    fn prefetch(&self) {
+        prefetch(&*self.connection);
+        self.journal.as_deref().into_iter().for_each(prefetch);
+        self.connection.source.as_deref().into_iter().for_each(prefetch);
+    }
+
     fn pass_queued(&mut self, _: &mut Context<'_>, writer: &mut Writer, parts: &Parts) -> bool {
         if self.ahead.is_empty() || writer.is_full() {
             return false;
@@ -243,9 +254,8 @@ impl FeedReader for PacedReader {
     }
 
     fn submitting(&mut self, writer: &mut Writer, parts: &Parts) {
-        let may_pause =
-            || self.connection.is_open() && self.connection.source.as_ref().is_some_and(|source| source.may_pause());
-        if pauses_reads(writer.unstored(false), writer.is_full(), std::mem::take(&mut self.read_bytes)) && may_pause() {
+        let read_bytes = std::mem::take(&mut self.read_bytes);
+        if pauses_reads(writer.unstored(false), writer.is_full(), read_bytes) && self.may_delay_reads() {
             self.connection.step = Step::Paused(parts.world.sleep(MAX_READ_PAUSE));
         }
         self.journal.iter_mut().for_each(|journal| journal.submit(writer));

@@ -23,6 +23,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_codec::{
     decoder::FrameDecoder,
+    prefetch::prefetch,
     record::{Batch, Position, PositionTag, RecordHash},
 };
 use tenure_document::{
@@ -180,6 +181,19 @@ impl Writer {
         (self.intake.is_after_seek, self.intake.needs_position) = (requested.is_after_seek, requested.needs_position);
         self.start_replay(requested.replay, parts);
         self.start_backfill(parts);
+    }
+
+    pub(super) fn prefetch(&self) {
+        self.intake.decoder.prefetch();
+        self.commits.iter().for_each(RunningCommits::prefetch);
+        self.in_flight.as_deref().into_iter().for_each(prefetch);
+        self.stored.position.iter().for_each(|position| prefetch(&*position.0));
+    }
+
+    pub(super) fn prefetch_for_record(&self) {
+        if !self.is_writing() {
+            self.intake.decoder.prefetch_for_record();
+        }
     }
 
     /// Returns the position that the sink has.

@@ -21,7 +21,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tenure_codec::record::{Batch, Position};
+use tenure_codec::{
+    prefetch::prefetch,
+    record::{Batch, Position},
+};
 use tenure_document::{
     flow::{Spec, guarantees::sends_position, spec::Database},
     id::FlowId,
@@ -351,6 +354,10 @@ pub(crate) struct Rewind {
 pub(crate) struct RunningCommits(Arc<FlowCommits>);
 
 impl RunningCommits {
+    pub(crate) fn prefetch(&self) {
+        prefetch(&*self.0);
+    }
+
     /// Notes that the batch `seq` is about to be written.
     pub(crate) fn submit(&self, seq: u64, batch: &mut Batch, now: Moment) {
         let FlowState { keeps_copies, log, schedule, submitted, .. } = &mut *self.0.state.lock();

@@ -22,6 +22,7 @@ mod redirects;
 mod repeats;
 mod resuming_backlogs;
 mod saved_values;
+mod slow_feeds;
 mod slow_uploads;
 mod sources;
 mod stage;

@@ -82,7 +82,7 @@ struct ScriptState {
     open: bool,
     /// Whether the upstream sends pings among its data and waits for replies.
     expects_replies: bool,
-    may_pause: bool,
+    may_delay_reads: bool,
     /// Whether the pipeline closed the source gracefully, through `poll_close`.
     closed: bool,
 }
@@ -105,7 +105,7 @@ impl Script {
     }
 
     pub(crate) fn allow_pauses(&self) {
-        self.0.lock().unwrap().may_pause = true;
+        self.0.lock().unwrap().may_delay_reads = true;
     }
 
     pub(crate) fn was_closed(&self) -> bool {
@@ -152,8 +152,8 @@ impl Source for ScriptedSource {
         self.0.0.lock().unwrap().expects_replies
     }
 
-    fn may_pause(&self) -> bool {
-        self.0.0.lock().unwrap().may_pause
+    fn may_delay_reads(&self) -> bool {
+        self.0.0.lock().unwrap().may_delay_reads
     }
 }
 

@@ -142,7 +142,7 @@ impl LiveReader {
         events.ended(reason, window.is_some(), now);
     }
 
-    /// Reads what has already arrived. A busy node may be behind, and the next connection may have started later.
+    /// Reads what has already arrived. The reader may be behind, and the next connection may have started later.
     pub(super) fn read_remaining(&mut self) {
         let (max_bytes, mut reads) = (self.bytes + MAX_FINAL_READ_BYTES, 0);
         let reading = poll_fn(|cx| {

@@ -1,0 +1,265 @@
+//! Tests of many slow feeds, whose pipelines share the node's reader thread, with real sockets and SQLite.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{
+    SinkExt as _, StreamExt as _,
+    future::{BoxFuture, join_all},
+};
+use rusqlite::Connection;
+use serde_json::json;
+use tenure_document::{
+    flow::OnLeaseLoss::RideThrough,
+    moment::{Moment, Rng},
+};
+use tenure_flow_rules::{
+    grant::{Grant, Validity},
+    supervisor::Exit,
+};
+use tenure_pipeline::{
+    backlog::{BacklogSettings, Backlogs},
+    connectors::{Connectors, Setup},
+    gauge::Gauge,
+    pipeline::LiveFeeds,
+    stop::{Stop, StopSignal},
+    world::World,
+};
+use tenure_sinks::registry::Sinks;
+use tenure_sources::{exec::ExecList, opener::Sources};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinHandle,
+};
+use tokio_tungstenite::{WebSocketStream, tungstenite::Message};
+
+use crate::support::{eventually, grant, spec, world};
+
+/// More flows than a node reads at once.
+const FLOWS: usize = 40;
+
+/// A world that notes whether the reader thread has run a pipeline.
+struct ObservedWorld(Arc<dyn World>, AtomicBool);
+
+impl World for ObservedWorld {
+    fn now(&self) -> Moment {
+        self.1.fetch_or(std::thread::current().name() == Some("tenure-reader"), Ordering::Relaxed);
+        self.0.now()
+    }
+
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        self.0.sleep(span)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.0.spawn(task);
+    }
+}
+
+enum Socket {
+    Tcp(TcpStream),
+    WebSocket(Box<WebSocketStream<TcpStream>>),
+}
+
+/// A running flow, and the upstream's end of its connection.
+struct Flow {
+    grant: Grant,
+    socket: Socket,
+    stop: StopSignal,
+    gauge: Arc<Gauge>,
+    task: JoinHandle<Exit>,
+}
+
+struct Node {
+    connectors: Connectors,
+    world: Arc<ObservedWorld>,
+}
+
+impl Node {
+    fn new(file: &Path) -> Node {
+        let table = "CREATE TABLE trades (flow TEXT, seq INTEGER, price INTEGER CHECK (price >= 0))";
+        Connection::open(file).unwrap().execute_batch(table).unwrap();
+        let (backlogs, spooler) = Backlogs::new(BacklogSettings::default(), world(), &Rng::from_seed(1));
+        drop(tokio::spawn(spooler));
+        let sinks = Arc::new(Sinks::new("tenure/n/00000001", world()));
+        let world = Arc::new(ObservedWorld(world(), AtomicBool::new(false)));
+        let setup = Setup { world: world.clone(), opener: Arc::new(Sources::new(ExecList::default())), sinks };
+        Node { connectors: Connectors::new(setup).with_live_feeds(LiveFeeds::new(backlogs)), world }
+    }
+
+    /// Starts a flow, which reads a WebSocket if its number is odd. A flow that `is_prompt` never shares the thread.
+    async fn start(&self, file: &Path, number: usize, is_live: bool, is_prompt: bool) -> Flow {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, id) = (listener.local_addr().unwrap(), format!("f{number}"));
+        let (hello, is_tcp) = (if is_live { "LIVE\n" } else { "FROM {position|0}\n" }, number.is_multiple_of(2));
+        let source = match is_tcp {
+            true => json!({"tcp": {"address": address, "hello": hello}}),
+            false => json!({"websocket": {"url": format!("ws://{address}/"), "hello": hello}}),
+        };
+        let columns = json!({"flow": {"param": "id"}, "seq": "/seq", "price": "/price"});
+        let mut sink = json!({"path": file, "table": "trades", "columns": columns});
+        if is_prompt {
+            sink["linger"] = json!("0s");
+        }
+        let codec = json!({"position": {"at": "/seq", "order": "increasing"}, "where": {"/type": "trade"}});
+        let (params, codec, sink) = (json!({"id": id}), json!({"ndjson": codec}), json!({"sqlite": sink}));
+        let spec =
+            spec(&json!({"id": id, "params": params, "source": source, "codec": codec, "sink": sink}).to_string());
+        let validity = Validity::until(Moment(u64::MAX));
+        let grant = Grant { flow: spec.id.clone(), validity, ..grant(RideThrough, 1) };
+        let (stop, gauge) = (StopSignal::new(), Arc::<Gauge>::default());
+        let task = tokio::spawn(self.connectors.run(grant.clone(), spec, stop.clone(), gauge.clone(), Arc::new(drop)));
+
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let socket = if is_tcp {
+            while stream.read_u8().await.unwrap() != b'\n' {}
+            Socket::Tcp(stream)
+        } else {
+            let mut socket = tokio_tungstenite::accept_async(stream).await.unwrap();
+            socket.next().await.unwrap().unwrap();
+            Socket::WebSocket(Box::new(socket))
+        };
+        Flow { grant, socket, stop, gauge, task }
+    }
+
+    fn has_used_reader_thread(&self) -> bool {
+        self.world.1.load(Ordering::Relaxed)
+    }
+
+    fn stop(&self, flow: &Flow) {
+        self.connectors.live_feeds().unwrap().close_reader(&flow.grant.flow, true);
+        flow.stop.raise(Stop::Flush);
+    }
+}
+
+impl Flow {
+    /// Sends the lines with one write.
+    async fn send(&mut self, lines: &[String]) {
+        match &mut self.socket {
+            Socket::Tcp(stream) => stream.write_all(lines.concat().as_bytes()).await.unwrap(),
+            Socket::WebSocket(socket) => {
+                for line in lines {
+                    socket.feed(Message::text(line)).await.unwrap();
+                }
+                socket.flush().await.unwrap();
+            }
+        }
+    }
+
+    fn counters(&self) -> [u64; 5] {
+        let Gauge { bytes, committed, rejected, repeated, filtered, .. } = &*self.gauge;
+        [bytes, committed, rejected, repeated, filtered].map(|counter| counter.load(Ordering::Relaxed))
+    }
+
+    async fn wait_for(&self, records: usize) {
+        eventually("every record is counted", || self.counters()[1..].iter().sum::<u64>() == records as u64).await;
+    }
+}
+
+fn trade(seq: u64, price: i64) -> String {
+    format!("{}\n", json!({"type": "trade", "seq": seq, "price": price}))
+}
+
+/// Returns a feed with every kind of record. The first and the last one are stored.
+fn random_feed(rng: &mut Rng) -> Vec<String> {
+    let (mut lines, mut last) = (vec![trade(1, 1)], trade(1, 1));
+    for seq in 2..30 {
+        let line = match rng.below(8) {
+            0 => last.clone(),
+            1 => format!("not JSON {seq}\n"),
+            2 => format!("{}\n", json!({"type": "quote", "seq": seq})),
+            kind => {
+                last = trade(seq, if kind == 3 { -1 } else { rng.below(1000) as i64 });
+                last.clone()
+            }
+        };
+        lines.push(line);
+    }
+    lines.push(trade(30, 1));
+    lines
+}
+
+fn query(file: &Path, sql: &str) -> Vec<String> {
+    let database = Connection::open(file).unwrap();
+    let mut statement = database.prepare(sql).unwrap();
+    statement.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+}
+
+/// Stores the feeds, and returns the rows, the positions, the rejected records and the counters.
+async fn store(feeds: &[Vec<String>], seed: u64, is_one_by_one: bool) -> ([Vec<String>; 3], Vec<[u64; 5]>) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let flows = join_all((0..FLOWS).map(|number| node.start(&file, number, number % 4 < 2, is_one_by_one))).await;
+    let counters = join_all(flows.into_iter().zip(feeds).enumerate().map(async |(number, (mut flow, lines))| {
+        let (mut rng, mut sent) = (Rng::from_seed(seed + number as u64), 0);
+        while sent < lines.len() {
+            let count = if is_one_by_one { 1 } else { 1 + rng.below(12) as usize };
+            let group = &lines[sent..lines.len().min(sent + count)];
+            flow.send(group).await;
+            sent += group.len();
+            let bytes = lines[..sent].concat().len() as u64;
+            eventually("the records are read", || flow.counters()[0] == bytes).await;
+            // The position of a filtered record waits for a later batch.
+            if is_one_by_one && group[0].contains("trade") && !lines[..sent - 1].contains(&group[0]) {
+                flow.wait_for(sent).await;
+            }
+        }
+        flow.wait_for(sent).await;
+        node.stop(&flow);
+        assert_eq!((&mut flow.task).await.unwrap(), Exit::Stopped);
+        flow.counters()
+    }))
+    .await;
+    assert_eq!(node.has_used_reader_thread(), !is_one_by_one);
+    let tables = [
+        "SELECT printf('%s %d %d', flow, seq, price) FROM trades ORDER BY flow, rowid",
+        "SELECT printf('%s %s', flow, position) FROM tenure_flow_fence ORDER BY flow",
+        "SELECT printf('%s %s %s', flow, CAST(raw AS TEXT), error) FROM tenure_rejected ORDER BY 1",
+    ];
+    (tables.map(|sql| query(&file, sql)), counters)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_that_are_read_together_give_the_same_results_as_single_records() {
+    for seed in 0..tenure_testbed::size::cases(10).into() {
+        let mut rng = Rng::from_seed(seed);
+        let feeds = Vec::from_iter((0..FLOWS).map(|_| random_feed(&mut rng)));
+        let (together, single) = (store(&feeds, seed, false).await, store(&feeds, seed, true).await);
+        assert_eq!(together, single, "seed {seed}");
+        assert!((0..5).all(|counter| single.1.iter().any(|counters| counters[counter] > 0)), "a kind is missing");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_live_feed_stores_the_records_that_wait_in_its_socket_when_it_stops() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let mut flows = join_all((0..FLOWS).map(|number| node.start(&file, number, true, false))).await;
+    for seq in 1..=2 {
+        join_all(flows.iter_mut().map(async |flow| {
+            flow.send(&[trade(seq, 1)]).await;
+            flow.wait_for(seq as usize).await;
+        }))
+        .await;
+    }
+    assert!(node.has_used_reader_thread());
+    let last = Vec::from_iter((3..=50).map(|seq| trade(seq, 1)));
+    for flow in &mut flows {
+        flow.send(&last).await;
+        node.stop(flow);
+    }
+    for flow in &mut flows {
+        assert_eq!((&mut flow.task).await.unwrap(), Exit::Stopped);
+    }
+    assert_eq!(query(&file, "SELECT printf('%d', count(*)) FROM trades"), [(50 * FLOWS).to_string()]);
+}
