@@ -54,12 +54,13 @@ struct Rule {
 impl Rule {
     /// True if `text` has the rule's last name in the form of a member, such as `"email":` or `\"email\":`.
     fn has_member_in(&self, text: &str) -> bool {
-        let Some(name) = self.parts.iter().rfind(|part| &***part != "*" && part.parse::<usize>().is_err()) else {
-            return false;
-        };
-        text.split(&format!("\"{name}")).skip(1).any(|rest| {
+        // A number is either an index or a name, such as the tag of a FIX field.
+        let names = self.parts.iter().rev().filter(|part| &***part != "*");
+        let numbers = names.clone().take_while(|part| part.parse::<usize>().is_ok()).count();
+        let is_member = |rest: &str| {
             rest.trim_start_matches('\\').strip_prefix('"').is_some_and(|rest| rest.trim_ascii_start().starts_with(':'))
-        })
+        };
+        names.take(numbers + 1).any(|name| text.split(&format!("\"{name}")).skip(1).any(is_member))
     }
 }
 

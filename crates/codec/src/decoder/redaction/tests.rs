@@ -38,12 +38,13 @@ fn a_pointer_matches_at_any_depth_unless_it_is_anchored() {
 
 #[test]
 fn a_string_is_cut_only_if_it_is_invalid_json_with_a_redacted_member() {
-    let mut splitter = splitter(json!({}), &["/user/phone"], &["/email"]);
+    let mut splitter = splitter(json!({}), &["/user/phone", "/tags/554"], &["/email"]);
     for (note, cut_to) in [
         (r#"[Bug] the "email" field is not saved"#, None),
         (r#"{"user": ?, "emails": 2}"#, None),
         (r#"{"x":NaN,"email" : "a"}"#, Some(r#"{"x":"#)),
         (r#"{"x":NaN,"y":"{\"email\":\"a\"}"}"#, Some(r#"{"x":"#)),
+        (r#"{"x":NaN,"554":"secret"}"#, Some(r#"{"x":"#)),
         (r#"{"user":{"phone":1}} and more"#, Some(r#"{"user":{}}"#)),
     ] {
         let expected = json!({ "note": cut_to.map_or(note.to_owned(), |start| format!("{start}...[cut by redact]")) });
