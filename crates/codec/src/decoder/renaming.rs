@@ -15,6 +15,8 @@ use super::{
 
 /// Maximum number of an array's elements that are compared with the expected fields.
 const MAX_COMPARED_ELEMENTS: usize = 8;
+/// Maximum number of candidates in one message that `where` may rule out. Each test parses the outer elements.
+const MAX_TESTED_CANDIDATES: u8 = 8;
 
 /// What one message shows about each `each` of a flow. Bit 0 stands for the codec's, and the next bits for the tables'.
 #[derive(Clone, Copy, Default)]
@@ -23,6 +25,7 @@ pub(super) struct StepEvidence {
     pub(super) found: u64,
     /// An element seems to have its records in another field.
     suspected: u64,
+    tested_candidates: u8,
 }
 
 impl StepEvidence {
@@ -33,7 +36,7 @@ impl StepEvidence {
             self.found |= bit;
         } else if path.has_missed && (self.found | self.suspected) & bit == 0 {
             let search = Search { plan, each, is_branch: branch.is_some() };
-            self.suspected |= if search.finds_renamed_field(path) { bit } else { 0 };
+            self.suspected |= if search.finds_renamed_field(path, &mut self.tested_candidates) { bit } else { 0 };
         }
     }
 
@@ -50,7 +53,7 @@ struct Search<'p> {
 }
 
 impl Search<'_> {
-    fn finds_renamed_field(&self, start: &Path<'_, '_>) -> bool {
+    fn finds_renamed_field(&self, start: &Path<'_, '_>, tested: &mut u8) -> bool {
         let (each, mut is_found) = (self.each, false);
         let first = if self.is_branch { start.elements.len() - 1 } else { 1 };
         for (depth, step) in each.steps.all.iter().enumerate().skip(first) {
@@ -60,8 +63,11 @@ impl Search<'_> {
             path.max_depth = depth;
             // The complete walk has already succeeded.
             let _error = each.steps.walk(&mut path, &mut |path| {
-                is_found = is_found
-                    || self.is_renamed_in(path.last().text, step, expected) && each.origins.admits(path, each.width);
+                if !is_found && *tested < MAX_TESTED_CANDIDATES && self.is_renamed_in(path.last().text, step, expected)
+                {
+                    is_found = each.origins.admits(path, each.width);
+                    *tested += u8::from(!is_found);
+                }
                 Ok(())
             });
         }

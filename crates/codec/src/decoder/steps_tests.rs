@@ -442,3 +442,11 @@ fn an_xml_element_that_is_nil_is_null() {
     let columns = json!({ "a": "/r/a", "b": "/r/b" });
     assert_eq!(stored(&json!({ "decode": "xml" }), &columns, &message), json!([{ "b": "1" }]));
 }
+
+#[test]
+fn the_search_for_a_renamed_field_ends_after_a_few_candidates_that_are_filtered_out() {
+    let spec = table(&json!({ "each": ["/a", "/b"], "where": { "../kind": 1 } }), &json!({ "v": "/v" }));
+    let element = |kind: u8| json!({ "kind": kind, "other": [{ "v": 1 }] });
+    let message = |filtered: usize| json!({ "a": ([vec![element(2); filtered], vec![element(1)]].concat()) });
+    assert_eq!([7, 8].map(|filtered| renamed_in(&spec, &[message(filtered)])), [1, 0]);
+}
