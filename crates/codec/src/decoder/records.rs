@@ -79,6 +79,8 @@ struct Envelope {
     values: EnclosingValues,
     /// Whether a cursor has been stored or received. From then on, a message without one is merely the last page.
     has_had_cursor: bool,
+    /// Whether the messages are HTTP responses.
+    is_response: bool,
     /// Present while a message is decoded for a viewer of raw records.
     listed: Option<Box<ListedElements>>,
 }
@@ -134,6 +136,7 @@ impl Records {
                 Box::new(Envelope {
                     values: EnclosingValues::default(),
                     has_had_cursor: stored.is_some(),
+                    is_response: spec.source.capabilities().reads_bodies,
                     listed: None,
                 })
             }),
@@ -344,11 +347,13 @@ impl Records {
             Read { position: Some(first), is_wanted, .. } if has_array => {
                 match self.walk(each, (text, first), is_wanted, envelope, limit, reading) {
                     Ok(LaterSteps::Found) => (),
-                    // Storing the cursor would skip the records for good.
-                    Ok(LaterSteps::Renamed) if has_cursor => reading.stop = Some(Stop::Shape(NO_LATER_STEP.to_owned())),
                     // An element may lack a field, but it takes an earlier page to show that the steps are right.
                     Ok(_) if is_wanted && (is_first_cursor || self.is_ingest) => {
                         reading.stop = Some(Stop::Shape(NO_LATER_STEP.to_owned()));
+                    }
+                    // The cursor advances, because the other field may rightly be ignored, and the page may never change.
+                    Ok(LaterSteps::Renamed) if has_cursor && envelope.is_response => {
+                        reading.reject(Rejected::valid(NO_LATER_STEP, text.as_bytes()));
                     }
                     Ok(_) => {
                         reading.decoded.filtered = reading.decoded.filtered.max(1);

@@ -182,7 +182,10 @@ fn a_renamed_field_of_a_later_step_is_reported_until_it_returns_and_keeps_its_cu
         renamed["next"] = json!("c2");
         let paged = table(&json!({ "each": ["/data", "/gps"], "position": "^/next" }), &columns);
         let (_, batch, decoded) = decode_all(&paged, &[good.clone(), renamed]);
-        assert_eq!((&*batch.position.unwrap().0, decoded.rejected, decoded.filtered), ("c1", 1, 0));
+        assert_eq!((&*batch.position.unwrap().0, decoded.rejected, decoded.filtered), ("c2", 1, 0));
+        let corrected = table(&json!({ "each": ["/data", "/locations"], "position": "^/next" }), &columns);
+        let has_locations = String::from_utf8_lossy(&batch.rejected[0].raw).contains("locations");
+        assert_eq!(replay(&corrected, &batch.rejected[0]).rows.len(), usize::from(has_locations));
     }
     let deep = table(&json!({ "decode": "xml", "each": ["/a", "/b", "/c"] }), &json!({ "v": "/v" }));
     assert_eq!(renamed_in(&deep, &[json!({ "a": { "x": { "c": { "v": "1" } } } })]), 1);
