@@ -5,7 +5,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU8, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
     thread,
@@ -16,13 +16,19 @@ use parking_lot::Mutex;
 use tenure_codec::prefetch::prefetch;
 use tenure_document::moment::Moment;
 use tenure_flow_rules::{
-    reads::{MAX_ROUND_DURATION, ThreadChoice},
+    reads::{MAX_POLLS_PER_ROUND, MAX_ROUND_DURATION, ThreadChoice},
     supervisor::Exit,
 };
 use tenure_pipeline::{gauge::Gauge, source::PipelineView, world::World};
 use tokio::runtime::Handle;
 
 use super::ReaderThread;
+
+const IDLE: u8 = 0;
+/// The reader thread is polling the pipeline, which has not been woken since that poll began.
+const POLLING: u8 = 1;
+/// The seat is in the thread's list for the next round, or the thread must repeat its current poll.
+const WOKEN: u8 = 2;
 
 /// The future that the flow's own task polls. It owns the pipeline, so dropping it ends the pipeline at once.
 pub(super) struct SeatedPipeline {
@@ -33,8 +39,8 @@ pub(super) struct SeatedPipeline {
 /// Holds a pipeline, and is its waker on the reader thread.
 pub(super) struct Seat {
     thread: Weak<ReaderThread>,
-    /// Whether the seat is in the thread's list for the next round.
-    is_woken: AtomicBool,
+    /// [`IDLE`], [`POLLING`] or [`WOKEN`].
+    activity: AtomicU8,
     gauge: Arc<Gauge>,
     world: Arc<dyn World>,
     state: Mutex<SeatState>,
@@ -63,7 +69,7 @@ impl SeatedPipeline {
         let state = SeatState { pipeline: Some(pipeline), choice: ThreadChoice::default(), place: Place::OwnTask };
         let seat = Seat {
             thread: Arc::downgrade(&thread),
-            is_woken: AtomicBool::new(false),
+            activity: AtomicU8::new(IDLE),
             gauge: Arc::clone(view.gauge),
             world: Arc::clone(view.world),
             state: Mutex::new(state),
@@ -115,40 +121,64 @@ impl Seat {
         self.state.try_lock().iter().flat_map(|state| state.pipeline.as_deref()).for_each(prefetch);
     }
 
-    /// Polls the pipeline on the reader thread. If the round has already taken too long, returns it to its task instead.
+    /// Polls the pipeline on the reader thread, unless it has to return to its task.
     pub(super) fn take_turn(self: &Arc<Self>, round_start: &mut Option<Moment>) {
-        // A swap, unlike a store, makes the writes of every earlier waker visible to the poll.
-        self.is_woken.swap(false, Ordering::AcqRel);
         // The flow's task holds the lock while it polls or drops the pipeline, which can take long.
-        let Some(mut state) = self.state.try_lock() else { return self.wake_by_ref() };
-        let SeatState { pipeline: Some(pipeline), choice, place } = &mut *state else { return };
-        let Place::ReaderThread { runtime, .. } = place else { return };
-        let now = self.world.now();
-        let next = if now.since(*round_start.get_or_insert(now)) >= MAX_ROUND_DURATION {
-            choice.leave(now);
-            Place::OwnTask
-        } else {
-            let (_context, waker) = (runtime.enter(), Waker::from(Arc::clone(self)));
-            match catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll(&mut Context::from_waker(&waker)))) {
-                Ok(Poll::Pending) if self.may_share(choice, now) => return,
-                Ok(Poll::Pending) => Place::OwnTask,
-                Ok(Poll::Ready(exit)) => Place::Ended(Box::new(Ok(exit))),
-                Err(panic) => Place::Ended(Box::new(Err(panic))),
+        let Some(mut state) = self.state.try_lock() else { return Arc::clone(self).queue() };
+        let SeatState { pipeline, choice, place } = &mut *state;
+        let next = match (pipeline, &*place) {
+            (Some(pipeline), Place::ReaderThread { runtime, .. }) => {
+                let _context = runtime.enter();
+                let Some(next) = self.poll_until_idle(pipeline, choice, round_start) else { return };
+                Some(next)
             }
+            _ => None,
         };
-        if let Place::ReaderThread { task, .. } = std::mem::replace(place, next) {
+        // The task polls the pipeline next, or has done so already, so no wake-up for this seat is needed any more.
+        self.activity.store(IDLE, Ordering::Release);
+        if let Some(Place::ReaderThread { task, .. }) = next.map(|next| std::mem::replace(place, next)) {
             drop(state);
             task.wake();
+        }
+    }
+
+    /// Returns the pipeline's next place, unless it stays on the thread.
+    fn poll_until_idle(
+        self: &Arc<Self>,
+        pipeline: &mut BoxFuture<'static, Exit>,
+        choice: &mut ThreadChoice,
+        round_start: &mut Option<Moment>,
+    ) -> Option<Place> {
+        let (waker, now) = (Waker::from(Arc::clone(self)), self.world.now());
+        let is_late = now.since(*round_start.get_or_insert(now)) >= MAX_ROUND_DURATION;
+        for _ in 0..if is_late { 0 } else { MAX_POLLS_PER_ROUND } {
+            // A swap, unlike a store, makes the writes of every earlier waker visible to the poll.
+            self.activity.swap(POLLING, Ordering::AcqRel);
+            match catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll(&mut Context::from_waker(&waker)))) {
+                Ok(Poll::Pending) if self.may_share(choice, now) => (),
+                Ok(Poll::Pending) => return Some(Place::OwnTask),
+                Ok(Poll::Ready(exit)) => return Some(Place::Ended(Box::new(Ok(exit)))),
+                Err(panic) => return Some(Place::Ended(Box::new(Err(panic)))),
+            }
+            if self.activity.compare_exchange(POLLING, IDLE, Ordering::AcqRel, Ordering::Acquire).is_ok() {
+                return None;
+            }
+        }
+        choice.leave(now);
+        Some(Place::OwnTask)
+    }
+
+    fn queue(self: Arc<Self>) {
+        if let Some(thread) = self.thread.upgrade() {
+            thread.woken.lock().push(self);
         }
     }
 }
 
 impl Wake for Seat {
     fn wake(self: Arc<Self>) {
-        if !self.is_woken.swap(true, Ordering::AcqRel)
-            && let Some(thread) = self.thread.upgrade()
-        {
-            thread.woken.lock().push(self);
+        if self.activity.swap(WOKEN, Ordering::AcqRel) == IDLE {
+            self.queue();
         }
     }
 }

@@ -11,7 +11,7 @@ use tenure_document::{
     flow::{Spec, spec::SourceKind},
     moment::Moment,
 };
-use tenure_flow_rules::reads::MAX_ROUND_DURATION;
+use tenure_flow_rules::reads::{MAX_POLLS_PER_ROUND, MAX_ROUND_DURATION};
 use tenure_net::{tls::Trust, upstreams::Upstreams};
 use tenure_pipeline::{gauge::Gauge, world::World};
 use tokio::{
@@ -138,6 +138,31 @@ async fn the_pipelines_that_a_long_round_has_not_reached_return_to_their_tasks()
     );
     release.send(()).unwrap();
     assert_eq!([held.await, slow.await, last.await], [true, true, false]);
+}
+
+#[tokio::test]
+async fn a_pipeline_that_yields_is_polled_again_in_the_same_round_and_leaves_if_it_keeps_yielding() {
+    let pipeline = TestPipeline::start(&Default::default()).await;
+    let yield_times = |times: usize| {
+        let (sender, receiver) = oneshot::channel();
+        let (actions, waker) = (pipeline.actions.clone(), Arc::clone(&pipeline.waker));
+        let wake = move |_: &Gauge| {
+            waker.lock().iter().for_each(Waker::wake_by_ref);
+            Poll::Pending
+        };
+        pipeline.perform(move |gauge| {
+            (1..times).for_each(|_| actions.send(Box::new(wake.clone())).unwrap());
+            let report = move |_: &Gauge| {
+                sender.send(IS_READER_THREAD.get()).unwrap();
+                Poll::Pending
+            };
+            actions.send(Box::new(report)).unwrap();
+            wake(gauge)
+        });
+        receiver
+    };
+    assert!(yield_times(1).await.unwrap());
+    assert!(!yield_times(MAX_POLLS_PER_ROUND).await.unwrap());
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -45,12 +45,12 @@ use crate::support::{eventually, grant, spec, world};
 /// More flows than a node reads at once.
 const FLOWS: usize = 40;
 
-/// A world that notes whether the reader thread has run a pipeline.
-struct ObservedWorld(Arc<dyn World>, AtomicBool);
+/// A world that counts how often the reader thread has read the clock.
+struct ObservedWorld(Arc<dyn World>, AtomicU64);
 
 impl World for ObservedWorld {
     fn now(&self) -> Moment {
-        self.1.fetch_or(std::thread::current().name() == Some("tenure-reader"), Ordering::Relaxed);
+        self.1.fetch_add((std::thread::current().name() == Some("tenure-reader")).into(), Ordering::Relaxed);
         self.0.now()
     }
 
@@ -89,7 +89,7 @@ impl Node {
         let (backlogs, spooler) = Backlogs::new(BacklogSettings::default(), world(), &Rng::from_seed(1));
         drop(tokio::spawn(spooler));
         let sinks = Arc::new(Sinks::new("tenure/n/00000001", world()));
-        let world = Arc::new(ObservedWorld(world(), AtomicBool::new(false)));
+        let world = Arc::new(ObservedWorld(world(), AtomicU64::new(0)));
         let setup = Setup { world: world.clone(), opener: Arc::new(Sources::new(ExecList::default())), sinks };
         Node { connectors: Connectors::new(setup).with_live_feeds(LiveFeeds::new(backlogs)), world }
     }
@@ -131,7 +131,7 @@ impl Node {
     }
 
     fn has_used_reader_thread(&self) -> bool {
-        self.world.1.load(Ordering::Relaxed)
+        self.world.1.load(Ordering::Relaxed) > 0
     }
 
     fn stop(&self, flow: &Flow) {
@@ -262,4 +262,22 @@ async fn a_live_feed_stores_the_records_that_wait_in_its_socket_when_it_stops() 
         assert_eq!((&mut flow.task).await.unwrap(), Exit::Stopped);
     }
     assert_eq!(query(&file, "SELECT printf('%d', count(*)) FROM trades"), [(50 * FLOWS).to_string()]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_websocket_with_many_small_messages_is_not_limited_by_the_rounds() {
+    const MESSAGES: u64 = 2_500;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let mut flows = join_all((0..FLOWS).map(|number| node.start(&file, number, true, false))).await;
+    let busy = &mut flows[1];
+    busy.send(&[trade(1, 1)]).await;
+    eventually("the thread runs a pipeline", || node.has_used_reader_thread()).await;
+    busy.wait_for(1).await;
+    // The messages are too few bytes for a flood. The thread reads the clock for each message that it handles.
+    let before = node.world.1.load(Ordering::Relaxed);
+    busy.send(&Vec::from_iter((2..=MESSAGES).map(|seq| trade(seq, 1)))).await;
+    busy.wait_for(MESSAGES as usize).await;
+    assert!(node.world.1.load(Ordering::Relaxed) - before < MESSAGES, "the thread has handled every message");
 }
