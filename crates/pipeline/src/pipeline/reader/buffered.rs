@@ -384,7 +384,7 @@ impl FeedReader for BufferedReader {
             let stays_open = may_continue && is_only_reader && is_needed && !reader.appender.is_replaced();
             self.is_reading_rest = is_early && self.feed.is_live() && reader.connection.has_delayed_data();
             if !(stays_open || self.is_reading_rest || owes_replies && (is_early || is_needed)) {
-                reader.close();
+                reader.read_rest_and_close();
             }
         }
     }

@@ -269,10 +269,17 @@ impl LiveReader {
         Some(reason)
     }
 
+    /// Like [`LiveReader::close`], but first reads the messages that a delayed read has already taken from the socket.
+    pub(super) fn read_rest_and_close(&mut self) {
+        if self.may_read() && !sends_position(&self.spec) && may_delay_reads(&self.spec) {
+            self.read_remaining();
+        }
+        self.close();
+    }
+
     /// Stops reading for good.
     pub(super) fn close(&mut self) {
-        // A source that is read late may have taken several messages from its socket at once.
-        if (self.events.take().is_some() || may_delay_reads(&self.spec)) && self.may_read() {
+        if self.events.take().is_some() && self.may_read() {
             self.read_remaining();
         }
         if self.connection.is_open() && self.connection.splitter.holds_lines() {
