@@ -33,6 +33,8 @@ struct Shared {
     raised: AtomicU8,
     is_aborted: AtomicBool,
     watcher: AtomicWaker,
+    /// The task that owns the pipeline, which another thread may be polling.
+    owner: AtomicWaker,
 }
 
 impl StopSignal {
@@ -82,20 +84,38 @@ impl StopSignal {
     /// Asks the task that runs the pipeline to drop it. This is for a pipeline that has not stopped in time.
     pub fn abort(&self) {
         self.0.is_aborted.store(true, Ordering::Release);
-        self.0.watcher.wake();
+        self.0.owner.wake();
     }
 
-    /// Returns true if [`StopSignal::abort`] has been called. Otherwise wakes the task of `cx` when that happens. It
-    /// must be the same task that calls [`StopSignal::watch`].
+    /// Returns true if [`StopSignal::abort`] has been called. Otherwise wakes the task of `cx` when that happens.
     pub fn watch_abort(&self, cx: &Context<'_>) -> bool {
-        self.0.watcher.register(cx.waker());
+        self.0.owner.register(cx.waker());
         self.0.is_aborted.load(Ordering::Acquire)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Wake, Waker};
+
     use super::*;
+
+    struct Flag(AtomicBool);
+
+    impl Wake for Flag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn an_abort_wakes_the_owner_even_if_another_thread_polls_the_pipeline() {
+        let (signal, owner) = (StopSignal::new(), Arc::new(Flag(AtomicBool::new(false))));
+        assert!(!signal.watch_abort(&Context::from_waker(&Waker::from(Arc::clone(&owner)))));
+        assert_eq!(signal.watch(&Context::from_waker(Waker::noop())), None);
+        signal.abort();
+        assert!(owner.0.load(Ordering::Relaxed));
+    }
 
     #[test]
     fn a_stop_signal_is_never_downgraded_to_a_less_urgent_one() {
