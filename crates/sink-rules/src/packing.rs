@@ -19,7 +19,11 @@
 //!
 //! `sim/model` checks these rules, and `crates/sinks/src/postgres/packed` has their SQL.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    time::Duration,
+};
 
 use tenure_document::{
     id::FlowId,
@@ -77,9 +81,19 @@ pub struct Packer {
     committed: u64,
     committed_at: Moment,
     next_slot: u64,
-    slots: BTreeMap<FlowId, Slot>,
+    slots: BTreeMap<SlotKey, Slot>,
     /// Whether each bucket has had an entry since it was last folded.
     has_entries: [bool; BUCKETS as usize],
+}
+
+/// The hash comes first, so that a search does not read the IDs of other flows, which are not in the processor's caches.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+struct SlotKey(u64, FlowId);
+
+impl SlotKey {
+    fn of(flow: &FlowId) -> SlotKey {
+        SlotKey(BuildHasherDefault::<DefaultHasher>::new().hash_one(flow), flow.clone())
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -126,7 +140,7 @@ impl Packer {
 
     /// Returns the entry for a batch, or `None` if its flow must join first.
     pub fn entry<'e>(&'e self, batch: &PackedBatch<'e>) -> Option<PackedEntry<'e>> {
-        let slot = self.slots.get(batch.flow).filter(|slot| slot.is_followed_by(batch))?;
+        let slot = self.slots.get(&SlotKey::of(batch.flow)).filter(|slot| slot.is_followed_by(batch))?;
         Some(PackedEntry { slot: slot.number, seq: batch.seq, position: batch.position.or(slot.position.as_deref()) })
     }
 
@@ -141,7 +155,8 @@ impl Packer {
     ) {
         (self.committed, self.committed_at) = (self.committed + 1, now);
         for batch in batches {
-            if let Some(slot) = self.slots.get_mut(batch.flow).filter(|slot| slot.is_followed_by(&batch)) {
+            if let Some(slot) = self.slots.get_mut(&SlotKey::of(batch.flow)).filter(|slot| slot.is_followed_by(&batch))
+            {
                 slot.seq = batch.seq;
                 if let Some(position) = batch.position {
                     position.clone_into(slot.position.get_or_insert_default());
@@ -149,14 +164,16 @@ impl Packer {
                 self.has_entries[(slot.number % BUCKETS) as usize] = true;
             } else if has_given_slots {
                 let PackedBatch { token, holder, seq, .. } = batch;
-                self.slots
-                    .insert(batch.flow.clone(), Slot { number: self.next_slot, token, holder, seq, position: None });
+                self.slots.insert(
+                    SlotKey::of(batch.flow),
+                    Slot { number: self.next_slot, token, holder, seq, position: None },
+                );
                 self.next_slot += 1;
             }
         }
         for (flow, number) in revoked {
-            if self.slots.get(flow).is_some_and(|slot| slot.number == *number) {
-                self.slots.remove(flow);
+            if self.slots.get(&SlotKey::of(flow)).is_some_and(|slot| slot.number == *number) {
+                self.slots.remove(&SlotKey::of(flow));
             }
         }
     }

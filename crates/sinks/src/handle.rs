@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
-use tenure_codec::record::Batch;
+use tenure_codec::{prefetch::prefetch, record::Batch};
 use tenure_document::flow::{Reason, Spec};
 use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{
@@ -91,6 +91,11 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
             }
             written
         })
+    }
+
+    fn prefetch(&self) {
+        prefetch(&*self.table);
+        prefetch(&*self.retries);
     }
 
     fn take_advice(&self) -> Option<BatchAdvice> {

@@ -80,7 +80,7 @@ impl<R: FeedReader> Pipeline<R> {
         stop.prefetch();
         self.writer.prefetch();
         self.reader.prefetch();
-        prefetch(sink.pacing());
+        sink.prefetch();
         self.writer.prefetch_for_record();
     }
 

@@ -157,6 +157,9 @@ pub trait FlowSink: SinkStatus {
     /// write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
 
+    /// Starts to load the state that a write needs into the processor's caches.
+    fn prefetch(&self) {}
+
     /// Returns the advice for the next batch after a failed write, if the sink has any.
     fn take_advice(&self) -> Option<BatchAdvice> {
         None

@@ -10,6 +10,7 @@ use std::{
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tenure_codec::record::Batch;
 use tenure_document::{
     flow::{Reason, Spec, reason::Code, spec::CommitLayout},
@@ -38,12 +39,13 @@ const MAX_SCHEMA_CHANGES: usize = 4;
 
 pub(super) struct PostgresTable {
     hub: Arc<PostgresHub>,
-    tables: Box<[Destination]>,
+    /// Most flows have one table, whose description then needs no allocation of its own.
+    tables: SmallVec<[Destination; 1]>,
     has_routes: bool,
     /// Whether only the hash of its last record tells the flow which records its other connection has stored.
     needs_hash: bool,
     /// The layout of each table as it was last read. Empty before the first claim.
-    layouts: Mutex<Vec<Arc<Layout>>>,
+    layouts: Mutex<SmallVec<[Arc<Layout>; 1]>>,
     /// The first warning about the values that this flow writes, for example that a date is ambiguous.
     notice: OnceLock<Reason>,
     /// Whether the flow packs its commits. This changes only with a claim, which revokes any slot that the flow has.
@@ -62,7 +64,7 @@ impl PostgresTable {
             (spec.sink.has_routes(), spec.continuity.is_some() && !spec.sink.skips_conflicts());
         let (layouts, notice, is_packed) = Default::default();
         hub.shared.snapshots.flows.fetch_add(1, Ordering::Relaxed);
-        PostgresTable { hub, tables, has_routes, needs_hash, layouts, notice, is_packed }
+        PostgresTable { hub, tables: tables.into_iter().collect(), has_routes, needs_hash, layouts, notice, is_packed }
     }
 
     /// Queues a claim immediately, and returns a future for its result. Unless the flow `will_write`, the claim raises
@@ -71,7 +73,7 @@ impl PostgresTable {
         let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
         let ledger = self.hub.ledger.clone();
-        let (tables, commits) = (if will_write { self.tables.clone() } else { Box::default() }, self.commits());
+        let (tables, commits) = (if will_write { self.tables[..].into() } else { Box::default() }, self.commits());
         let sent = self.hub.claims.send(Claim { grant: grant.clone(), tables, commits, since, ledger, reply });
         let hub = Arc::clone(&self.hub);
         async move {
@@ -128,7 +130,7 @@ impl FlowTable for PostgresTable {
             let is_packed =
                 self.commits() == CommitLayout::Packed && self.hub.shared.packing.is_available(self.needs_hash);
             self.is_packed.store(is_packed, Ordering::Relaxed);
-            *self.layouts.lock() = layouts;
+            *self.layouts.lock() = layouts.into_iter().collect();
             Ok(claimed)
         })
     }
@@ -164,7 +166,7 @@ impl FlowTable for PostgresTable {
                 // Retry the batch only if the fence row still has the previous batch's sequence number. Otherwise, this
                 // batch was committed and its response was lost. The flow detects that when it next starts.
                 Ok((claimed, layouts)) if claimed.seq + 1 == seq => {
-                    *self.layouts.lock() = layouts;
+                    *self.layouts.lock() = layouts.into_iter().collect();
                     new = load.repeated();
                 }
                 Ok(_) => return written,
