@@ -170,7 +170,7 @@ fn renamed_in(spec: &Spec, messages: &[Value]) -> u64 {
 }
 
 #[test]
-fn a_renamed_field_of_a_later_step_is_reported_until_it_returns_and_keeps_its_cursor_back() {
+fn a_renamed_field_of_a_later_step_is_reported_until_it_returns_and_its_page_can_be_replayed() {
     let page = |element: Value| json!({ "data": [{ "id": "idle" }, element], "next": "c1" });
     let (good, columns) = (page(json!({ "gps": [{ "lat": 1 }] })), json!({ "v": "../id", "lat": "/lat" }));
     let spec = table(&json!({ "each": ["/data", "/gps"] }), &columns);
