@@ -32,6 +32,7 @@ mod read_ahead;
 mod registry;
 mod request;
 mod saved;
+mod read_to_end;
 mod reader_thread;
 mod spawner;
 mod tcp;

@@ -19,6 +19,7 @@ use crate::{
     bytes::poll_read,
     conversation::{Greeting, Script, begin},
     duplex::{DuplexSource, Outgoing},
+    read_to_end::ReadToEnd,
     reader_thread::SocketWatch,
 };
 
@@ -33,13 +34,19 @@ pub(crate) async fn open(
 ) -> Result<Greeting, Reason> {
     let stream = connect(proxy.as_ref(), &tcp.address).await?;
     if !tcp.tls {
-        return Ok(begin(Connection { stream, call, close: End::Closed, out: Vec::new(), watch }, script));
+        return Ok(begin(
+            Connection { stream: ReadToEnd::new(stream), call, close: End::Closed, out: Vec::new(), watch },
+            script,
+        ));
     }
     let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
     // A TLS session is large, and plain connections should not reserve memory for one.
     Box::pin(async move {
         let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
-        Ok(begin(Connection { stream, call, close: End::Record, out: Vec::new(), watch }, script))
+        Ok(begin(
+            Connection { stream: ReadToEnd::new(stream), call, close: End::Record, out: Vec::new(), watch },
+            script,
+        ))
     })
     .await
 }

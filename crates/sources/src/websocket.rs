@@ -43,6 +43,7 @@ use crate::{
     frame_limit::FrameLimit,
     handshake::{Handshake, Request, perform},
     placeholders::PlaceholderValues,
+    read_to_end::ReadToEnd,
     reader_thread::SocketWatch,
     request::{address, headers, is_secure, uri},
 };
@@ -205,7 +206,7 @@ async fn greet<S: FeedStream + 'static>(
         .write_buffer_size(0)
         .max_message_size(Some(longest))
         .max_frame_size(Some(longest));
-    let stream = FrameLimit::new(stream, &received, longest).map_err(|error| {
+    let stream = FrameLimit::new(ReadToEnd::new(stream), &received, longest).map_err(|error| {
         Reason::new(Code::SourceFailed, format!("the WebSocket connection to {place} failed: {error}"))
     })?;
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;

@@ -281,3 +281,24 @@ async fn a_websocket_with_many_small_messages_is_not_limited_by_the_rounds() {
     busy.wait_for(MESSAGES as usize).await;
     assert!(node.world.1.load(Ordering::Relaxed) - before < MESSAGES, "the thread has handled every message");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_records_before_a_reset_are_stored_even_if_a_pong_fails() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let flows = join_all((0..FLOWS).map(|number| node.start(&file, 2 * number + 1, true, false))).await;
+    join_all(flows.into_iter().map(async |mut flow| {
+        flow.send(&[trade(1, 1)]).await;
+        flow.wait_for(1).await;
+        let Socket::WebSocket(mut socket) = flow.socket else { panic!("the number of the flow is even") };
+        socket.feed(Message::Ping(Default::default())).await.unwrap();
+        socket.feed(Message::text(trade(2, 1))).await.unwrap();
+        socket.send(Message::text(trade(3, 1))).await.unwrap();
+        socket.get_ref().set_zero_linger().unwrap();
+        drop(socket);
+        assert!(matches!(flow.task.await.unwrap(), Exit::Failed(_)));
+    }))
+    .await;
+    assert_eq!(query(&file, "SELECT printf('%d', count(*)) FROM trades"), [(3 * FLOWS).to_string()]);
+}
