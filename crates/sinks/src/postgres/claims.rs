@@ -443,9 +443,9 @@ async fn check_tables(shared: &Shared, session: &Session) -> Result<(), Reason> 
         Ok(false) => (),
         Ok(true) => {
             return Err(shared.sink_error(
-                "tenure_flow_fence was restored without the tenure_packed_* tables, so its positions can be two minutes \
-                 old, and flows would store those records twice; restore those tables too, or run the SQL from \
-                 `tenure schema sink postgres` to continue without them",
+                "tenure_flow_fence was restored without the tenure_packed_* tables or without their rows, so its \
+                 positions can be two minutes old, and flows would store those records twice; restore those tables \
+                 too, or run the SQL from `tenure schema sink postgres` to continue without them",
             ));
         }
         Err(error) if super::usage::is_transient(&error) => return Err(unreachable(&shared.address, &error)),

@@ -112,7 +112,7 @@ impl Db {
         );
         held.write(2, 11..=20).await;
         held.write(3, 21..=30).await;
-        assert_eq!(self.query("SELECT position FROM tenure_flow_fence"), "10");
+        assert_eq!(self.query("SELECT position FROM tenure_flow_fence WHERE flow = 'a'"), "10");
         held
     }
 

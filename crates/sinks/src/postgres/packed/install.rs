@@ -8,8 +8,9 @@ use tenure_postgres::{
     sqlstate::{ErrorClass, error_class},
 };
 use tokio_postgres::Error;
+use tracing::debug;
 
-use super::Packing;
+use super::{Packing, restore};
 use crate::postgres::{
     session::Session,
     sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL},
@@ -47,12 +48,6 @@ const SELECT_FOUND: &str = "SELECT triggers = 2 AND has_tables, is_granted, enab
 /// Query that returns a row if packed commits have ever been used with the fence table's schema.
 const SELECT_SLOTS_TABLE: &str = "SELECT FROM pg_class fence JOIN pg_class slots USING (relnamespace)
     WHERE fence.oid = to_regclass('tenure_flow_fence') AND slots.relname = 'tenure_packed_slots'";
-/// Query that returns a row if the fence table's comment refers to tables that do not exist.
-const SELECT_INCOMPLETE: &str = "SELECT FROM pg_class fence
-    WHERE fence.oid = to_regclass('tenure_flow_fence') AND strpos(obj_description(fence.oid, 'pg_class'), 'tenure_packed_*') > 0
-      AND (SELECT count(*) < 2 FROM pg_class WHERE relnamespace = fence.relnamespace
-              AND relname IN ('tenure_packed_slots', 'tenure_packed_entries'))";
-const SELECT_ANY_BATCH: &str = "SELECT FROM tenure_flow_fence WHERE seq > 0 LIMIT 1";
 const SELECT_ANY_SLOT: &str = "SELECT FROM tenure_packed_slots WHERE revoked_after IS NULL LIMIT 1";
 
 /// Retires writers until no flow has a slot. It fails like a lock timeout if that takes too many attempts.
@@ -66,7 +61,7 @@ END $tenure$";
 
 /// Returns the statements that install packed commits. They must run in one transaction.
 pub(in crate::postgres) fn script() -> String {
-    format!("{SET_SEARCH_PATH}\n{SCHEMA}")
+    format!("{SET_SEARCH_PATH}\n{SCHEMA}\n{}", restore::accept())
 }
 
 /// The result of the latest check.
@@ -138,7 +133,7 @@ impl Packing {
     }
 
     /// Checks the database before flows with the option are claimed. With `may_install`, creates or updates
-    /// the tables and functions.
+    /// the tables and functions, and adds the marker that [`restore`] describes.
     pub(in crate::postgres) async fn prepare(
         &self,
         session: &Session,
@@ -167,6 +162,17 @@ impl Packing {
         if found.is_granted && !found.is_enabled {
             session.execute(RETIRE_ALL).await?;
         }
+        if may_install && found.is_granted && !found.has_policies {
+            match restore::mark(session).await {
+                Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    debug!(error = %error_message(&error), "cannot mark the packed tables; retrying at the next claim")
+                }
+                Ok(()) => {}
+            }
+        }
         self.status.lock().found = Some(found);
         Ok(())
     }
@@ -186,12 +192,6 @@ impl Packing {
     pub(in crate::postgres) fn installation_error(&self) -> Option<String> {
         self.status.lock().failure.as_ref().map(|(_, error)| error.clone())
     }
-}
-
-/// Returns whether the fences were restored without the tables that had their latest positions.
-pub(in crate::postgres) async fn lacks_positions(session: &Session) -> Result<bool, Error> {
-    Ok(!session.query(SELECT_INCOMPLETE, &[]).await?.is_empty()
-        && !session.query(SELECT_ANY_BATCH, &[]).await?.is_empty())
 }
 
 /// Returns whether the table of slots exists, although no trigger would revoke a slot.

@@ -4,6 +4,7 @@
 mod commit;
 mod fold;
 mod install;
+mod restore;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,7 +15,8 @@ use tenure_sink_rules::packing::Packer;
 use self::install::Status;
 pub(super) use self::{
     commit::{STATEMENTS, Turn, is_abandoned},
-    install::{lacks_positions, script},
+    install::script,
+    restore::lacks_positions,
 };
 
 /// The view that has the columns of the fence table, and includes the entries that are not folded yet.

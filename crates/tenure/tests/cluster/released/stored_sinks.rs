@@ -28,7 +28,7 @@ async fn a_flow_resumes_from_a_packed_commit_written_by_0_4_0() {
     let url = server.database();
     let query = |sql: &str| server.sql(&url, sql);
     query(&flow.read("database.sql"));
-    let position = |table: &str| query(&format!("SELECT position FROM {table}"));
+    let position = |table: &str| query(&format!("SELECT max(position) FROM {table}"));
     assert_eq!([position("tenure_flow_fence"), position("tenure_flow_progress")], ["20", "40"]);
 
     let _node = flow.start_node(&[("PG_URL", &url)]).await;

@@ -35,6 +35,9 @@ crate::fence_contract!(super::Db::new().packed();
     flows_that_return_to_a_dropped_table_all_start_again
 );
 
+/// Query for the flows that have a slot.
+const SLOTS: &str = "SELECT flow FROM tenure_packed_slots WHERE revoked_after IS NULL";
+
 /// Writes one batch for each number. The number is also its row and its position.
 async fn write_each((sink, grant): &Claim, seqs: RangeInclusive<u64>) {
     for seq in seqs {
@@ -63,8 +66,8 @@ async fn a_commit_leaves_the_fence_alone_and_a_fold_updates_it_later() {
     write_each(&flow, 1..=1).await;
     let other_client = db.fence_locked("f").await;
     write_each(&flow, 2..=5).await;
-    let both =
-        "SELECT f.seq, f.position, p.seq, p.position, p.at > f.at FROM tenure_flow_fence f, tenure_flow_progress p";
+    let both = "SELECT f.seq, f.position, p.seq, p.position, p.at > f.at
+        FROM tenure_flow_fence f JOIN tenure_flow_progress p USING (flow) WHERE flow = 'f'";
     assert_eq!(db.sql(both), "1|1|5|5|t");
     other_client.batch_execute("ROLLBACK").await.unwrap();
 
@@ -124,7 +127,7 @@ async fn a_role_that_cannot_update_the_view_of_format_version_1_keeps_packing() 
     );
     let flow = first_claim(db.handle(&node, "f")).await;
     write_each(&flow, 1..=3).await;
-    assert_eq!((flow.0.warnings(), admin.sql("SELECT flow FROM tenure_packed_slots")), (vec![], "f".into()));
+    assert_eq!((flow.0.warnings(), admin.sql(SLOTS)), (vec![], "f".into()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -208,7 +211,7 @@ async fn a_flow_resumes_from_its_packed_position_in_a_restored_dump_with_or_with
         for is_packed in [false, true] {
             let (copy, node) = (Db::at(&server().restored_copy(&db.url, options)), sinks("b/2"));
             let copy = if is_packed { copy.packed() } else { copy };
-            assert_eq!(copy.sql("SELECT position FROM tenure_flow_fence"), "1");
+            assert_eq!(copy.sql("SELECT position FROM tenure_flow_fence WHERE flow = 'f'"), "1");
             let flow = (copy.handle(&node, "f"), grant("f", 2, 2));
             assert_eq!(flow.0.claim(&flow.1).await, claimed(3, Some("3")), "{options:?}, packed: {is_packed}");
             write_each(&flow, 4..=5).await;
@@ -232,6 +235,99 @@ async fn a_dump_without_the_packed_tables_is_refused_until_the_operator_accepts_
             assert!(reason.code == Code::SinkRefuses && reason.detail.contains("restored without"), "{reason:?}");
             copy.sql(&tenure_sinks::postgres::schema("postgres"));
             assert_eq!(sink.claim(&grant).await, claimed(1, Some("1")), "{options:?}, packed: {is_packed}");
+        }
+    }
+}
+
+/// Returns a database whose flow `f` has position 1 in its fence, and position 3 in an entry.
+async fn with_lagging_fence() -> Db {
+    let (db, node) = (Db::new().packed(), sinks("a/1"));
+    let flow = first_claim(db.handle(&node, "f")).await;
+    prevent_folds(&db);
+    write_each(&flow, 1..=3).await;
+    db
+}
+
+/// Asserts that a new node cannot claim the flow `f` in `db`, until `admin` runs the SQL that accepts position 1.
+async fn assert_refused_until_accepted(db: &Db, admin: &Db, case: &str) {
+    let (node, grant) = (sinks("b/2"), grant("f", 2, 2));
+    let sink = db.handle(&node, "f");
+    let Err(ClaimError::Failed(reason)) = sink.claim(&grant).await else { panic!("{case} is accepted") };
+    assert!(reason.code == Code::SinkRefuses && reason.detail.contains("restored without"), "{case}: {reason:?}");
+    admin.sql(&tenure_sinks::postgres::schema("postgres"));
+    assert_eq!(sink.claim(&grant).await, claimed(1, Some("1")), "{case}");
+}
+
+/// Copies the rows of the tables, like a dump with `--data-only`.
+fn copy_rows(from: &Db, to: &Db, tables: &[&str]) {
+    for table in tables {
+        let rows = from.sql(&format!("SELECT quote_literal(jsonb_agg(r)) FROM {table} r"));
+        to.sql(&format!("INSERT INTO {table} SELECT * FROM jsonb_populate_recordset(NULL::{table}, {rows})"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_without_the_rows_of_a_packed_table_is_refused_until_the_operator_accepts_the_old_positions() {
+    let db = with_lagging_fence().await;
+    let cases = [("tenure_packed_*", true), ("tenure_packed_entries", false), ("tenure_packed_slots", true)];
+    join_all(cases.map(async |(tables, is_packed)| {
+        let copy = Db::at(&server().restored_copy(&db.url, &["--exclude-table-data", tables]));
+        let copy = if is_packed { copy.packed() } else { copy };
+        assert_refused_until_accepted(&copy, &copy, tables).await;
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_may_create_nothing_detects_that_only_the_rows_of_the_fence_table_were_copied() {
+    let prepare = |role: &str| {
+        let (admin, ordinary) = with_role(role);
+        admin.sql(&tenure_sinks::postgres::schema(role));
+        admin.sql(&format!(
+            "CREATE TABLE t (n bigint); GRANT ALL ON t TO {role}; REVOKE CREATE ON SCHEMA public FROM {role}, PUBLIC"
+        ));
+        (admin, ordinary.packed())
+    };
+    let ((source, writer), (target, reader), node) = (prepare("copied_from"), prepare("copied_to"), sinks("a/1"));
+    let flow = first_claim(writer.handle(&node, "f")).await;
+    prevent_folds(&source);
+    write_each(&flow, 1..=3).await;
+    // The target has packed rows of its own.
+    let own = (reader.handle(&node, "g"), grant("g", 1, 1));
+    own.0.claim(&own.1).await.unwrap();
+    write_each(&own, 1..=2).await;
+    copy_rows(&source, &target, &["tenure_flow_fence"]);
+    assert_refused_until_accepted(&reader, &target, "a copy of the fences").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flow_resumes_from_its_packed_position_once_the_missing_rows_are_restored() {
+    let (db, copy, node) = (with_lagging_fence().await, Db::new().packed(), sinks("b/2"));
+    copy.sql(&tenure_sinks::postgres::schema("postgres"));
+    copy_rows(&db, &copy, &["tenure_flow_fence"]);
+    let sink = copy.handle(&node, "f");
+    sink.claim(&grant("f", 2, 2)).await.unwrap_err();
+    copy_rows(&db, &copy, &["tenure_packed_writers", "tenure_packed_slots", "tenure_packed_entries"]);
+    assert_eq!(sink.claim(&grant("f", 2, 2)).await, claimed(3, Some("3")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn complete_copies_are_accepted_after_a_retirement_a_repair_of_the_triggers_or_without_a_marker() {
+    let retire = "SELECT tenure_packed_retire_v1('0 s')";
+    // Release 0.4.0 leaves the tables like this.
+    let unmark = "DELETE FROM tenure_flow_fence WHERE flow <> 'f'; DELETE FROM tenure_packed_slots;
+        DELETE FROM tenure_packed_entries";
+    let (db, node) = (Db::new().packed(), sinks("a/1"));
+    write_each(&first_claim(db.handle(&node, "f")).await, 1..=3).await;
+    for change in [retire, unmark] {
+        db.sql(change);
+        for options in [&[][..], &["-t", "t", "-t", "tenure_*"]] {
+            let copy = Db::at(&server().restored_copy(&db.url, options)).packed();
+            // The second node checks what the first one has left.
+            for (epoch, node) in [(2, sinks("b/2")), (3, sinks("c/3"))] {
+                let resumed = copy.handle(&node, "f").claim(&grant("f", epoch, epoch.into())).await;
+                assert_eq!(resumed, claimed(3, Some("3")), "{change}, {options:?}");
+            }
         }
     }
 }
@@ -291,7 +387,7 @@ async fn a_role_that_may_create_nothing_runs_unpacked_until_the_owner_has_used_t
     let flow = (db.handle(&node, "f"), grant("f", 2, 1));
     assert_eq!(flow.0.claim(&flow.1).await, claimed(3, Some("3")));
     write_each(&flow, 4..=6).await;
-    assert_eq!((flow.0.warnings(), admin.sql("SELECT flow FROM tenure_packed_slots")), (vec![], "f".into()));
+    assert_eq!((flow.0.warnings(), admin.sql(SLOTS)), (vec![], "f".into()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -304,7 +400,7 @@ async fn every_batch_updates_its_fence_while_the_fence_table_has_another_trigger
          CREATE TRIGGER watch AFTER UPDATE ON tenure_flow_fence FOR EACH ROW EXECUTE FUNCTION watch()",
     );
     write_each(&flow, 4..=6).await;
-    assert_eq!(db.sql("SELECT seq FROM tenure_flow_fence"), "6");
+    assert_eq!(db.sql("SELECT seq FROM tenure_flow_fence WHERE flow = 'f'"), "6");
     assert!(notice(&flow).contains("another trigger"));
     db.sql("DROP TRIGGER watch ON tenure_flow_fence");
     write_each(&flow, 7..=8).await;
@@ -338,20 +434,20 @@ async fn a_former_holder_cannot_write_after_an_operator_has_tampered_with_the_fe
         assert_eq!(write(&flow.0, &flow.1, 4, rows([4])).await, fenced(2), "{change}");
         let seq = resumed.unwrap().seq;
         write_each(&successor, seq + 1..=seq + 2).await;
-        assert_eq!(db.sql("SELECT seq FROM tenure_flow_progress"), (seq + 2).to_string(), "{change}");
+        assert_eq!(db.sql("SELECT seq FROM tenure_flow_progress WHERE flow = 'f'"), (seq + 2).to_string(), "{change}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retiring_a_writer_leaves_only_the_fences_and_its_node_can_continue() {
+async fn retiring_a_writer_leaves_only_the_fences_and_the_marker_and_its_node_can_continue() {
     let (db, sinks) = (Db::new().packed(), sinks("a/1"));
     let flows = first_claims(&db, &sinks, 40).await;
     join_all(flows.iter().map(|flow| write_each(flow, 1..=3))).await;
     assert_eq!(db.sql("SELECT tenure_packed_retire_v1('1 hour'), tenure_packed_retire_v1('0 s')"), "f|t");
     let left =
         "SELECT min(seq), (SELECT count(*) FROM tenure_packed_writers) + (SELECT count(*) FROM tenure_packed_slots)
-        + (SELECT count(*) FROM tenure_packed_entries) FROM tenure_flow_fence";
-    assert_eq!(db.sql(left), "3|0");
+        + (SELECT count(*) FROM tenure_packed_entries) FROM tenure_flow_fence WHERE flow LIKE 'f%'";
+    assert_eq!(db.sql(left), "3|2");
     join_all(flows.iter().map(|flow| write_each(flow, 4..=5))).await;
     assert_eq!(db.sql("SELECT count(*) FROM t"), "200");
 }
