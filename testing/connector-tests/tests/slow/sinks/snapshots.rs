@@ -39,7 +39,7 @@ async fn expensive_fences_make_flows_commit_less_often_and_name_the_snapshot_unt
     let notice = sink.warnings().remove(0);
     let blocker = format!("the open transaction of process {pid} (pg_dump, role postgres)");
     assert!(notice.code == Code::OldSnapshot && notice.detail.contains(&blocker), "{notice}");
-    assert!(notice.detail.contains("commits less often"), "{notice}");
+    assert!(notice.detail.contains("commits less often") && notice.detail.contains("`commits: packed`"), "{notice}");
 
     backup.batch_execute("COMMIT").await.unwrap();
     write_until(false).await;
