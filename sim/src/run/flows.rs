@@ -18,8 +18,8 @@ const UNFENCED_ONE_IN: usize = 25;
 /// One in this many flows has the sink option `linger`.
 const LINGERING_ONE_IN: usize = 7;
 
-/// Returns flow number `n` and its feed.
-pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
+/// Returns flow number `n` and its feed. With `is_packed`, its sink has `commits: packed`.
+pub(super) fn flow(n: usize, is_packed: bool, dice: &mut Rng) -> (Spec, Feed) {
     let class = match dice.below(10) {
         0 | 1 => Class::Forgets,
         2 | 3 => Class::Overlaps(1 + dice.below(20)),
@@ -40,9 +40,10 @@ pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
     let position = r#""position":{"at":"/n","order":"increasing"}"#;
     let sink = dice.below(SINKS as u64);
     let linger = if n % LINGERING_ONE_IN == 1 { r#","linger":"300ms""# } else { "" };
+    let commits = if is_packed { r#","commits":"packed""# } else { "" };
     let text = format!(
         r#"{{"id":"f{n:03}","source":{{"tcp":{{"address":"up:1"{hello}}}{readers}}},"codec":{{"ndjson":{{{position}}}}},
-            "sink":{{"postgres":{{"url":{{"env":"DB{sink}"}},"table":"t","columns":{{"n":"/n"}}{linger}}}}}}}"#
+            "sink":{{"postgres":{{"url":{{"env":"DB{sink}"}},"table":"t","columns":{{"n":"/n"}}{linger}{commits}}}}}}}"#
     );
     let feed = Feed {
         class,

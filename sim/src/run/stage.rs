@@ -18,7 +18,7 @@ use super::{
     flows::{SINKS, flow},
     gateways,
     live::{self, Variant},
-    on_call,
+    on_call, takeovers,
 };
 use crate::{
     catalog::{
@@ -100,7 +100,6 @@ impl Stage {
         let databases: Vec<Database> = (0..SINKS).map(database).collect();
         let mut kinds = dice.fork("flows");
         let variant = Variant::of(seed);
-        let flow = if variant.is_some() { live::flow } else { flow };
         let has_continuity = continuity::SEEDS.contains(&seed);
         let behaviour = evidence::Behaviour::of(seed);
         if behaviour.is_some() {
@@ -109,7 +108,8 @@ impl Stage {
         let draw = |n| match behaviour {
             Some(behaviour) => evidence::flow(seed, behaviour, n, &mut kinds),
             None if has_continuity => continuity::flow(seed, n, &mut kinds),
-            None => flow(n, &mut kinds),
+            None if variant.is_some() => live::flow(n, &mut kinds),
+            None => flow(n, takeovers::is_packed(seed, n), &mut kinds),
         };
         let mut flows: Vec<(Spec, Feed)> = (0..size.flows).map(draw).collect();
         let is_on_call = on_call::SEEDS.contains(&seed);
@@ -122,7 +122,7 @@ impl Stage {
         let mut feeds: BTreeMap<FlowId, Feed> = flows.iter().map(|(spec, feed)| (spec.id.clone(), *feed)).collect();
         let list = has_catalog.then(|| Arc::new(Mutex::new(List::new(dice.fork("list")))));
         for n in list::FEEDS.filter(|_| has_catalog) {
-            let feed = Feed { class: Class::Resumes, alone: false, poison: None, ..flow(0, &mut kinds).1 };
+            let feed = Feed { class: Class::Resumes, alone: false, poison: None, ..flow(0, false, &mut kinds).1 };
             feeds.insert(list::flow_id(n), feed);
         }
         for (spec, feed) in &flows {

@@ -1,5 +1,7 @@
 //! Runs in which flows are taken over or stopped while their holders are still reading and writing, and in which
 //! handovers get no response from the store. Random faults rarely coincide in this way.
+//!
+//! If the seed ends in 8 or 9, three in four flows pack their commits, and share transactions with the other flows.
 
 use std::{ops::Range, time::Duration};
 
@@ -22,6 +24,11 @@ const ROUND_PERIOD: Duration = Duration::from_secs(50);
 const WORKERS: [usize; 2] = [3, 4];
 /// How long the store is unreachable during the moves. The sessions outlast it.
 const BRIEF_OUTAGE: Duration = Duration::from_millis(1_500);
+
+/// Returns whether flow number `n` has `commits: packed`. It is false for the seeds of other scenarios.
+pub(super) fn is_packed(seed: u64, n: usize) -> bool {
+    SEEDS.contains(&seed) && seed % 10 >= 8 && !n.is_multiple_of(4)
+}
 
 /// In each round, a node is cut off from the cluster but not from its feeds and sinks. Later, users suspend many flows
 /// while transactions hang.

@@ -58,6 +58,11 @@ fn simulations_with_replays_seeks_and_gaps_violate_no_invariant() {
 }
 
 #[test]
+fn simulations_with_takeovers_of_packed_flows_violate_no_invariant() {
+    passes(&["run", "--no-shrink", "--seeds", "6000008..6000010"]);
+}
+
+#[test]
 fn simulations_with_acknowledgements_violate_no_invariant() {
     passes(&["run", "--no-shrink", "--seeds", &sample(5_000_000, 4)]);
 }
