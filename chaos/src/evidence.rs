@@ -41,11 +41,12 @@ pub(crate) fn files(dir: &Path, into: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Saves the fence rows, their audit log, the rejected records and the gap ledger as CSV, and copies the database's
-/// log.
+/// Saves the fence rows, their audit log, the rejected records, the gap ledger and the tables of packed commits as CSV,
+/// and copies the database's log.
 pub(crate) async fn tables(bed: &Testbed, into: &Path) -> io::Result<()> {
     fs::create_dir_all(into)?;
-    for table in ["tenure_flow_fence", "chaos_audit", "tenure_rejected", "tenure_gaps"] {
+    let packed = ["tenure_packed_writers", "tenure_packed_slots", "tenure_packed_entries"];
+    for table in ["tenure_flow_fence", "chaos_audit", "tenure_rejected", "tenure_gaps"].into_iter().chain(packed) {
         let text = bed.sink.csv(table).await.map_err(io::Error::other)?;
         fs::write(into.join(format!("{table}.csv")), text)?;
     }

@@ -15,6 +15,7 @@ mod kernel;
 mod live;
 mod logs;
 mod machine;
+mod packed;
 mod readers;
 mod record;
 mod report;

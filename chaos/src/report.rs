@@ -11,6 +11,7 @@ use crate::{
     faults_at_work, figures, judge,
     judge::Judgement,
     operators::Asked,
+    packed::PackedCounts,
     record::seconds,
     testbed::{Size, Testbed},
 };
@@ -70,6 +71,7 @@ pub(crate) struct Report {
     /// The number of records of live feeds that a node has certainly read.
     pub(crate) live_checked: usize,
     pub(crate) continuity: ContinuityCounts,
+    pub(crate) packed: PackedCounts,
     pub(crate) rejected: i64,
     pub(crate) judgement: Judgement,
     /// Violations that were found outside the event history, such as by the final checks or from unexpected exits.
@@ -110,9 +112,14 @@ impl Report {
         let alone = self.late + self.judgement.judged.get("no_overlap").unwrap_or(&0);
         let took = faults_at_work::effective(&self.done);
         let unseen = self.unseen(took);
+        let PackedCounts { batches, packed } = self.packed;
         let reasons = [
             (took == 0, format!("none of {} faults took effect", self.done.len())),
             (!unseen.is_empty(), format!("there was nothing to judge of {}", unseen.join(", "))),
+            (
+                !self.packed.is_enough(),
+                format!("flows with `commits: packed` packed only {packed} of {batches} batches"),
+            ),
             (!self.seen_all, "the observer has not seen all that the store holds".to_owned()),
             (stood > self.lasted / STOOD_MAX, format!("this machine stood still for {}", seconds(stood))),
             (self.excused.percent() > EXCUSED_MAX, format!("{} of the processes' time was excused", self.excused)),
@@ -208,6 +215,8 @@ impl Report {
         let ContinuityCounts { admitted, excused, stopped } = self.continuity;
         line!(out, "\nLost records of flows with `continuity`: {admitted} in gaps, {excused} excused by a fault.");
         line!(out, "\nConnections of those flows that a stop had to close: {stopped}.");
+        let PackedCounts { batches, packed } = self.packed;
+        line!(out, "\nBatches of flows with `commits: packed`: {batches}, of which {packed} were packed.");
         line!(out, "\nRejected as invalid or as possible duplicates: {}.\n", self.rejected);
     }
 
@@ -332,6 +341,7 @@ mod tests {
             size: Size { workers: 1, ..Size::default() },
             done: vec![fault; EVENED_OUT_AFTER],
             judgement,
+            packed: PackedCounts { batches: 10, packed: 9 },
             seen_all: true,
             packets: Some((1, 0)),
             ..Report::default()
@@ -406,5 +416,13 @@ mod tests {
     fn a_violation_fails_a_run_that_would_otherwise_be_inconclusive() {
         let accused = Report { accusations: vec!["stale_row".to_owned()], ..Report::default() };
         assert_eq!(accused.verdict(), Verdict::Violations);
+    }
+
+    #[test]
+    fn a_run_is_inconclusive_unless_the_flows_with_the_option_have_packed_most_batches() {
+        for (batches, packed) in [(0, 0), (10, 0), (10, 5)] {
+            let why = but_for(|report| report.packed = PackedCounts { batches, packed });
+            assert!(why.is_some_and(|why| why.contains("packed only")), "{packed} of {batches}");
+        }
     }
 }

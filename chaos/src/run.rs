@@ -23,6 +23,7 @@ use crate::{
     machine::Lives,
     operators,
     operators::Operators,
+    packed::PackedCounts,
     readers,
     record::seconds,
     report,
@@ -119,6 +120,7 @@ pub(crate) async fn run(
     let seen_all = catch_up(&bed).await;
     let Account { changes, accusations: stale } = bed.sink.account(&bed.record).await.map_err(io::Error::other)?;
     accusations.extend(stale);
+    let packed = PackedCounts::of(&bed, &changes);
     accusations.extend(verify::findings(&bed, tenure, dir).await?);
     let rejected = bed.sink.rejected().await.map_err(io::Error::other)?;
     keeper.abort();
@@ -159,6 +161,7 @@ pub(crate) async fn run(
         live,
         live_checked,
         continuity,
+        packed,
         rejected,
         judgement,
         accusations,

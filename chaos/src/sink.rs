@@ -1,5 +1,6 @@
 //! The PostgreSQL database that the flows write to. A trigger logs every change of a fence row to an audit table, in
-//! the transaction that makes the change. The test can therefore tell which rows were written with each change.
+//! the transaction that makes the change. Another trigger logs the entries of packed commits in the same way. The test
+//! can therefore tell which rows were written with each batch.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,16 +32,27 @@ const OWN_TABLE: &str = "CREATE TABLE trades (feed text, seq bigint, at bigint, 
 /// Creates the audit table, which has one row for each change of a fence. The row is inserted in the same transaction,
 /// so a change that is rolled back leaves no row. For any one flow, the order of `id` is the commit order, because the
 /// fence row stays locked until the commit.
+///
+/// A change that only copies a packed batch into its fence is `folded`, or `raised` if it is part of a claim.
+///
+/// Tenure does not pack commits while the fence table has a trigger that it does not know, unless that is an internal
+/// trigger. The last statement therefore declares the audit's trigger as internal.
 const AUDIT: &str = "
 CREATE TABLE chaos_audit (id bigserial PRIMARY KEY, by xid8 NOT NULL, what text NOT NULL,
     flow text NOT NULL, lineage bigint NOT NULL, epoch bigint NOT NULL, attempt bigint NOT NULL,
     holder text NOT NULL, seq bigint NOT NULL, position text, origin bigint NOT NULL);
+CREATE INDEX ON chaos_audit (flow, seq) WHERE what = 'packed';
 CREATE TABLE chaos_began AS SELECT pg_current_xact_id() AS by;
 CREATE FUNCTION chaos_audit() RETURNS trigger LANGUAGE plpgsql AS $$ DECLARE
     fence tenure_flow_fence := CASE TG_OP WHEN 'DELETE' THEN OLD ELSE NEW END;
     change text := CASE WHEN TG_OP = 'DELETE' THEN 'deleted'
-        WHEN TG_OP = 'INSERT' OR NEW.seq = OLD.seq THEN 'raised' ELSE 'moved' END;
+        WHEN TG_OP = 'INSERT' OR NEW.seq = OLD.seq THEN 'raised'
+        WHEN NOT EXISTS (SELECT FROM chaos_audit WHERE what = 'packed' AND flow = NEW.flow AND seq = NEW.seq) THEN 'moved'
+        WHEN (NEW.lineage, NEW.epoch, NEW.attempt, NEW.holder) = (OLD.lineage, OLD.epoch, OLD.attempt, OLD.holder)
+        THEN 'folded' ELSE 'raised' END;
 BEGIN
+    -- A flow that joins a writer of packed commits first updates its fence without changing it.
+    IF NEW IS NOT DISTINCT FROM OLD THEN RETURN NULL; END IF;
     INSERT INTO chaos_audit (by, what, flow, lineage, epoch, attempt, holder, seq, position, origin)
     VALUES (pg_current_xact_id(), change,
         fence.flow, fence.lineage, fence.epoch, fence.attempt, fence.holder, fence.seq, fence.position,
@@ -48,7 +60,27 @@ BEGIN
     RETURN NULL;
 END $$;
 CREATE TRIGGER chaos_audit AFTER INSERT OR UPDATE OR DELETE ON tenure_flow_fence
-    FOR EACH ROW EXECUTE FUNCTION chaos_audit();";
+    FOR EACH ROW EXECUTE FUNCTION chaos_audit();
+UPDATE pg_trigger SET tgisinternal = true WHERE tgname = 'chaos_audit';";
+
+/// Adds a row to the audit table for each packed batch. An entry has no token, so the row gets the token that the flow
+/// had when it was given its slot. The fence's current token would hide an entry of a former holder.
+const PACKED_AUDIT: &str = "
+CREATE TABLE chaos_slots (writer bigint, slot bigint, LIKE tenure_flow_fence, PRIMARY KEY (writer, slot));
+CREATE FUNCTION chaos_slot() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO chaos_slots SELECT NEW.writer, NEW.slot, * FROM tenure_flow_fence WHERE flow = NEW.flow;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER chaos_slot AFTER INSERT ON tenure_packed_slots FOR EACH ROW EXECUTE FUNCTION chaos_slot();
+CREATE FUNCTION chaos_entry() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO chaos_audit (by, what, flow, lineage, epoch, attempt, holder, seq, position, origin)
+    SELECT pg_current_xact_id(), 'packed', s.flow, s.lineage, s.epoch, s.attempt, s.holder, e.seq,
+           coalesce(e.position, s.position), s.origin
+      FROM unnest(NEW.slots, NEW.seqs, NEW.positions) AS e(slot, seq, position),
+           LATERAL (SELECT * FROM chaos_slots WHERE writer = NEW.writer AND slot = e.slot LIMIT 1) s;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER chaos_entry AFTER INSERT ON tenure_packed_entries FOR EACH ROW EXECUTE FUNCTION chaos_entry();";
 
 /// Selects the audit rows with their commit timestamps. The database server uses the same wall clock as the test.
 const HISTORY: &str = "SELECT (extract(epoch FROM pg_xact_commit_timestamp(xid(by))) * 1000000)::bigint,
@@ -92,10 +124,12 @@ pub(crate) struct Sink {
 /// For each flow and position, the time, token and sequence number of the commit that made the position durable.
 pub(crate) type Durable = BTreeMap<String, BTreeMap<u64, (Time, Token, u64)>>;
 
-/// One change of a fence row.
+/// One change of a fence row, or one packed batch.
 pub(crate) struct FenceChange {
     pub(crate) at: Time,
     pub(crate) event: Event,
+    /// Whether the event is a batch that has added an entry instead of updating its fence.
+    pub(crate) is_packed: bool,
     /// The position in the fence row after the change.
     pub(crate) position: Option<u64>,
 }
@@ -136,14 +170,16 @@ impl Sink {
         &self.url
     }
 
-    /// Starts auditing the fence rows. Tenure's tables must already exist. Earlier changes are not recorded.
+    /// Starts auditing the fences and the packed batches. Tenure's tables must already exist. Earlier changes are not
+    /// recorded.
     pub(crate) fn audit(&self) {
         self.postgres.sql(&self.url, AUDIT);
+        self.postgres.sql(&self.url, PACKED_AUDIT);
     }
 
-    /// True once Tenure has made its tables.
+    /// True once Tenure has made its tables, including those of packed commits.
     pub(crate) fn has_fences(&self) -> bool {
-        self.postgres.sql(&self.url, "SELECT to_regclass('tenure_flow_fence') IS NOT NULL") == "t"
+        self.postgres.sql(&self.url, "SELECT to_regclass('tenure_flow_progress') IS NOT NULL") == "t"
     }
 
     /// Kills every process of the server and starts it again.
@@ -298,9 +334,11 @@ impl Sink {
             let holder = Holder(u128::from_str_radix(row.get(7), 16).unwrap_or(0));
             let (sink, seq) = (0, number(8));
             let position = row.get::<_, Option<String>>(9).and_then(|position| position.parse().ok());
-            let event = match row.get(2) {
+            let what: &str = row.get(2);
+            let event = match what {
+                "folded" => continue,
                 "raised" => Event::Claimed { sink, flow, token, holder, seq, position, origin: number(10) },
-                "moved" => {
+                "moved" | "packed" => {
                     let records = rows_of.remove(&(row.get::<_, String>(1), flow.to_string())).unwrap_or_default();
                     Event::Committed { sink, flow, token, holder, seq, records, position }
                 }
@@ -311,7 +349,7 @@ impl Sink {
                     continue;
                 }
             };
-            account.changes.push(FenceChange { at, event, position });
+            account.changes.push(FenceChange { at, event, is_packed: what == "packed", position });
         }
         account.accusations.extend(stale(&rows_of));
         Ok(account)
@@ -340,7 +378,7 @@ fn stale(left: &RowsOf) -> Option<String> {
         .collect();
     (!left.is_empty()).then(|| {
         format!(
-            "stale_row: Every row comes in a transaction that moves its flow's fence. {} did not: {}",
+            "stale_row: Every row comes in a transaction that moves its flow's fence or adds its entry. {} did not: {}",
             left.values().map(Vec::len).sum::<usize>(),
             some.join("; ")
         )

@@ -271,6 +271,12 @@ impl Testbed {
         }
     }
 
+    /// Returns whether a feed's flow has `commits: packed`. The divisor spreads these flows over all classes, modes and
+    /// transports. The temporary flow has the option too, so that Tenure creates the tables for it.
+    pub(crate) fn is_packed(&self, feed: usize) -> bool {
+        feed % 7 >= 4 || feed == self.size.feeds
+    }
+
     /// Returns the feed index and the name of each flow that the test checks.
     pub(crate) fn flows(&self) -> impl Iterator<Item = (usize, &str)> {
         (0..self.size.feeds).map(|feed| (feed, self.feeds.name(feed)))
@@ -280,6 +286,9 @@ impl Testbed {
     pub(crate) fn document(&self, feed: usize) -> Value {
         let way = if feed.is_multiple_of(2) { documents::Way::Tcp } else { documents::Way::WebSocket };
         let mut document = documents::flow(&self.feeds, feed, way, &documents::postgres(PG_URL));
+        if self.is_packed(feed) {
+            document["sink"]["postgres"]["commits"] = json!("packed");
+        }
         match self.class(feed) {
             Class::Resumable => (),
             Class::Strict => document["source"]["readers"] = json!("one"),
