@@ -110,6 +110,8 @@ pub(crate) async fn run(
         // hides that damage from `tenure verify`.
         balance(&bed, &mut accusations).await?;
         bed.sink.damage().await.map_err(io::Error::other)?;
+        // The next checks wait for the deleted rows, which gives an idle flow the time to restore its fence.
+        accusations.extend(verify::findings(&bed, tenure, dir).await?);
     }
     let stalled = stalls.lock().clone();
     let (live_checked, violations) = live::check(&bed, &done, &stalled).await?;
