@@ -8,7 +8,7 @@
 //! for anything else, so a flood, a reconnect, a stop or a panic does not hold up the others. If the thread cannot keep
 //! up, the surplus flows return to their tasks too. [`tenure_flow_rules::reads`] has the rules.
 
-mod seat;
+mod shared_pipeline;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -39,7 +39,7 @@ use tokio::{
 };
 use tracing::warn;
 
-use self::seat::{Seat, SeatedPipeline};
+use self::shared_pipeline::{OwnedPipeline, SharedPipeline};
 pub(crate) use self::socket::SocketWatch;
 
 /// The number of connections that a node reads without a delay, because so few wake-ups cost little.
@@ -61,7 +61,7 @@ pub(crate) struct ReaderThread {
     /// The runtime that watches the thread's sockets, or `None` if the thread has failed to start.
     runtime: OnceLock<Option<Handle>>,
     /// The pipelines to poll in the next round.
-    woken: Mutex<Vec<Arc<Seat>>>,
+    woken: Mutex<Vec<Arc<SharedPipeline>>>,
 }
 
 impl ReaderThread {
@@ -77,7 +77,7 @@ impl ReaderThread {
         view: &PipelineView<'_>,
     ) -> BoxFuture<'static, Exit> {
         if may_delay_reads(view.spec) {
-            Box::pin(SeatedPipeline::new(Arc::clone(self), pipeline, view))
+            Box::pin(OwnedPipeline::new(Arc::clone(self), pipeline, view))
         } else {
             pipeline
         }
@@ -112,7 +112,7 @@ fn start(shared: Weak<ReaderThread>) -> io::Result<Handle> {
 }
 
 async fn run_rounds(shared: Weak<ReaderThread>) {
-    let mut round = Vec::<Arc<Seat>>::new();
+    let mut round = Vec::<Arc<SharedPipeline>>::new();
     loop {
         thread::sleep(MAX_READ_DELAY);
         // The runtime checks the sockets before it continues a task that has yielded.
@@ -120,10 +120,10 @@ async fn run_rounds(shared: Weak<ReaderThread>) {
         let Some(shared) = shared.upgrade() else { return };
         mem::swap(&mut round, &mut shared.woken.lock());
         let mut round_start = None;
-        for (index, seat) in round.iter().enumerate() {
+        for (index, pipeline) in round.iter().enumerate() {
             round.get(index + 2).into_iter().for_each(|later| prefetch(&**later));
             round.get(index + 1).into_iter().for_each(|next| next.prefetch());
-            seat.take_turn(&mut round_start);
+            pipeline.take_turn(&mut round_start);
         }
         round.clear();
     }
