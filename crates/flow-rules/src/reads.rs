@@ -16,9 +16,9 @@ pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
 pub const MAX_READ_PAUSE: Duration = Duration::from_millis(200);
 /// A flow that has read this much for one batch keeps reading during the write, because its socket might fill up.
 pub const MIN_OVERLAPPED_BYTES: u32 = 32 * 1024;
-/// The longest time for which that thread works in one round. The flows that it has not reached by then leave it.
+/// The longest time for which the shared thread works in one round. The flows that it has not reached by then leave it.
 pub const MAX_ROUND_DURATION: Duration = Duration::from_millis(30);
-/// How often that thread polls one pipeline in a round. A pipeline that still has work then leaves the thread, because it
+/// How often the shared thread polls one pipeline in a round. A pipeline that still has work then leaves, because it
 /// would otherwise fall behind a feed of many small messages.
 pub const MAX_POLLS_PER_ROUND: usize = 4;
 /// A feed is slow if it sends at most this much in each [`RATE_PERIOD`].
