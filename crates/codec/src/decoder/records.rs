@@ -353,7 +353,10 @@ impl Records {
                     }
                     // The cursor advances, because the other field may rightly be ignored, and the page may never change.
                     Ok(LaterSteps::Renamed) if has_cursor && envelope.is_response => {
-                        reading.reject(Rejected::valid(NO_LATER_STEP, text.as_bytes()));
+                        let error = "the message has no records, because no element has the field of a later `each` step, \
+                            but one has a similar array; if the upstream has renamed the field, correct `each` and \
+                            replay this page";
+                        reading.reject(Rejected::valid(error, text.as_bytes()));
                     }
                     Ok(_) => {
                         reading.decoded.filtered = reading.decoded.filtered.max(1);
@@ -395,6 +398,7 @@ impl Records {
         values.reset();
         reading.context = context_of(&values.rows);
         let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
+        expansion.evidence = self.observer.siblings.next_evidence();
         let (mut path, mut has_records) = (Path::new(text, &last_id, &[]), false);
         let mut for_identity = None;
         each.steps.walk_from(Some(first), &mut path, &mut |path| {
@@ -457,6 +461,7 @@ impl Records {
     #[inline(never)]
     fn branches_of_message(&mut self, text: &str, new: Option<NewRecord>, limit: usize, reading: &mut Reading<'_, '_>) {
         let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
+        expansion.evidence = self.observer.siblings.next_evidence();
         self.branches(&mut expansion, &Path::new(text, &last_id, &[]), new, reading);
         self.observer.note_steps(expansion.evidence, text.as_bytes());
         if reading.lacks_branches(&expansion) {

@@ -3,6 +3,9 @@
 //! An element without the field of a step is normal, and often has other arrays. A GTFS alert has no stop times, for
 //! example, and an order book's update may have only asks. Another field therefore counts only if the document does not
 //! use it, it stands in place of one name of the step's pointer, and its elements have most of the expected fields.
+//!
+//! A *sibling* never counts. That is a similar field which has had other records beside the step's field, as asks do
+//! beside bids. A field with the same records is not a sibling, because an API may send both names before it drops one.
 
 use super::{
     message::Message,
@@ -12,11 +15,35 @@ use super::{
     steps::{Path, Step},
     xml,
 };
+use crate::record::identity::stable_hash;
 
 /// Maximum number of an array's elements that are compared with the expected fields.
 const MAX_COMPARED_ELEMENTS: usize = 8;
 /// Maximum number of candidates in one message that `where` may rule out. Each test parses the outer elements.
 const MAX_TESTED_CANDIDATES: u8 = 8;
+/// Number of messages in which siblings are looked for, at the start and after each suspicion.
+const MAX_SIBLING_SEARCHES: u8 = 8;
+
+/// The siblings that a flow's earlier messages have had.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Siblings {
+    /// Hashes of the latest names.
+    names: [u32; 4],
+    searches: u8,
+}
+
+impl Siblings {
+    /// Returns the evidence with which the next message starts.
+    pub(super) fn next_evidence(self) -> StepEvidence {
+        let seeks_sibling = self.searches < MAX_SIBLING_SEARCHES;
+        StepEvidence { siblings: self.names, seeks_sibling, ..StepEvidence::default() }
+    }
+
+    pub(super) fn learn(&mut self, evidence: StepEvidence) {
+        let searches = self.searches.saturating_add(u8::from(evidence.found != 0));
+        *self = Siblings { names: evidence.siblings, searches: if evidence.renamed() == 0 { searches } else { 0 } };
+    }
+}
 
 /// What one message shows about each `each` of a flow. Bit 0 stands for the codec's, and the next bits for the tables'.
 #[derive(Clone, Copy, Default)]
@@ -26,17 +53,25 @@ pub(super) struct StepEvidence {
     /// An element seems to have its records in another field.
     suspected: u64,
     tested_candidates: u8,
+    siblings: [u32; 4],
+    seeks_sibling: bool,
 }
 
 impl StepEvidence {
     /// Notes a walk that has started and ended at `path`. `branch` is the index of the table whose steps `each` has.
     pub(super) fn note(&mut self, plan: &Plan, (each, branch): (&Message, Option<usize>), path: &Path<'_, '_>) {
         let bit = 1 << branch.map_or(0, |at| at + 1);
+        let (is_branch, siblings) = (branch.is_some(), self.siblings);
+        let search = Search { plan, each, is_branch, siblings, seeks_sibling: path.has_arrived };
         if path.has_arrived {
+            let is_first = self.found & bit == 0;
             self.found |= bit;
+            if let Some(name) = (self.seeks_sibling && is_first).then(|| search.find_field(path, &mut 0)).flatten() {
+                self.siblings.rotate_right(1);
+                self.siblings[0] = name;
+            }
         } else if path.has_missed && (self.found | self.suspected) & bit == 0 {
-            let search = Search { plan, each, is_branch: branch.is_some() };
-            self.suspected |= if search.finds_renamed_field(path, &mut self.tested_candidates) { bit } else { 0 };
+            self.suspected |= search.find_field(path, &mut self.tested_candidates).map_or(0, |_| bit);
         }
     }
 
@@ -50,11 +85,15 @@ struct Search<'p> {
     plan: &'p Plan,
     each: &'p Message,
     is_branch: bool,
+    siblings: [u32; 4],
+    /// Whether to look for a new sibling, instead of a renamed field.
+    seeks_sibling: bool,
 }
 
 impl Search<'_> {
-    fn finds_renamed_field(&self, start: &Path<'_, '_>, tested: &mut u8) -> bool {
-        let (each, mut is_found) = (self.each, false);
+    /// Returns the hash of the field's name.
+    fn find_field(&self, start: &Path<'_, '_>, tested: &mut u8) -> Option<u32> {
+        let (each, mut found) = (self.each, None);
         let first = if self.is_branch { start.elements.len() - 1 } else { 1 };
         for (depth, step) in each.steps.all.iter().enumerate().skip(first) {
             let next = each.steps.all.get(depth + 1);
@@ -63,51 +102,65 @@ impl Search<'_> {
             path.max_depth = depth;
             // The complete walk has already succeeded.
             let _error = each.steps.walk(&mut path, &mut |path| {
-                if !is_found && *tested < MAX_TESTED_CANDIDATES && self.is_renamed_in(path.last().text, step, expected)
+                if found.is_none()
+                    && *tested < MAX_TESTED_CANDIDATES
+                    && let Some(name) = self.find_in(path.last().text, step, expected)
                 {
-                    is_found = each.origins.admits(path, each.width);
-                    *tested += u8::from(!is_found);
+                    found = each.origins.admits(path, each.width).then_some(name);
+                    *tested += u8::from(found.is_none());
                 }
                 Ok(())
             });
         }
-        is_found
+        found
     }
 
-    fn is_renamed_in(&self, element: &str, step: &Step, expected: &[Box<str>]) -> bool {
-        let (parts, mut is_found) = (&step.parts, false);
+    fn find_in(&self, element: &str, step: &Step, expected: &[Box<str>]) -> Option<u32> {
+        let (parts, mut found) = (&step.parts, None);
+        let own = match (value_at(element, parts), self.seeks_sibling) {
+            (Some(value), true) => Some(self.first_record(value, step, expected)?),
+            (None, false) => None,
+            _ => return None,
+        };
+        let is_candidate = |value| {
+            let record = self.first_record(value, step, expected);
+            record.is_some_and(|record| own.is_none_or(|own| is_different(own, record, expected)))
+        };
         for at in 0..parts.len() {
             for parent in xml::find(element, &parts[..at]) {
                 scan::members_while(parent.text, |name, value| {
                     // The member has either replaced this part of the pointer, or now encloses it.
                     let mut values = [at + 1, at].into_iter().flat_map(|rest| xml::find(value.text, &parts[rest..]));
-                    is_found = is_found
-                        || value.text.starts_with(['{', '['])
-                            && scan::unquoted(name).is_some_and(|name| !self.is_used(&name))
-                            && values.any(|value| self.has_records(value, step, expected));
-                    !is_found
+                    found = found.or_else(|| {
+                        let name = scan::unquoted(name).filter(|_| value.text.starts_with(['{', '[']))?;
+                        let hash = stable_hash(&name) as u32;
+                        let is_known = self.is_used(&name) || self.siblings.contains(&hash);
+                        (!is_known && values.any(is_candidate)).then_some(hash)
+                    });
+                    found.is_none()
                 });
             }
         }
-        is_found && !has_value(element, parts)
+        found
     }
 
-    fn has_records(&self, value: Raw<'_>, step: &Step, expected: &[Box<str>]) -> bool {
-        let (mut is_found, mut count) = (false, 0);
-        let mut compare = |element: &str| {
-            let present = expected.chunks(1).filter(|field| has_value(element, field)).count();
+    /// Returns the first element of `value` that resembles the step's elements.
+    fn first_record<'t>(&self, value: Raw<'t>, step: &Step, expected: &[Box<str>]) -> Option<&'t str> {
+        let (mut found, mut count) = (None, 0);
+        let mut compare = |element: &'t str| {
+            let present = expected.chunks(1).filter_map(|field| value_at(element, field)).count();
             // Without expected fields, the only other evidence is that the codec finds no records at all.
-            is_found = element.starts_with(['{', '['])
-                && (present * 2 > expected.len() || expected.is_empty() && !self.is_branch);
+            let is_similar = present * 2 > expected.len() || expected.is_empty() && !self.is_branch;
+            found = (element.starts_with(['{', '[']) && is_similar).then_some(element);
             count += 1;
-            !is_found && count < MAX_COMPARED_ELEMENTS
+            found.is_none() && count < MAX_COMPARED_ELEMENTS
         };
         if step.is_members {
             scan::members_while(value.text, |_, member| compare(member.text));
         } else if value.text.starts_with('[') || self.each.steps.is_xml && !expected.is_empty() {
             scan::elements_while(value, compare);
         }
-        is_found
+        found
     }
 
     /// True if a step or a column has this name in its pointer.
@@ -119,7 +172,13 @@ impl Search<'_> {
     }
 }
 
+/// True if two records have different values in one of these fields.
+fn is_different(first: &str, second: &str, fields: &[Box<str>]) -> bool {
+    let mut pairs = fields.chunks(1).filter_map(|field| value_at(first, field).zip(value_at(second, field)));
+    pairs.any(|(first, second)| first.text != second.text)
+}
+
 /// Uses the pointers of XML for JSON too, because they accept more shapes.
-fn has_value(text: &str, parts: &[Box<str>]) -> bool {
-    xml::find(text, parts).iter().any(|value| value.text != "null")
+fn value_at<'t>(text: &'t str, parts: &[Box<str>]) -> Option<Raw<'t>> {
+    xml::find(text, parts).into_iter().find(|value| value.text != "null")
 }

@@ -192,6 +192,22 @@ fn a_renamed_field_of_a_later_step_is_reported_until_it_returns_and_its_page_can
 }
 
 #[test]
+fn a_page_with_only_a_known_sibling_is_not_rejected_but_a_page_with_a_former_copy_is() {
+    let spec = table(&json!({ "each": ["/data", "/bids"], "position": "^/next" }), &json!({ "price": "/price" }));
+    let page = |element: Value| json!({ "data": [element], "next": "c1" });
+    let only_other = page(json!({ "other": [{ "price": 3 }] }));
+    let both = |price: u32| page(json!({ "bids": [{ "price": 1 }], "other": [{ "price": price }] }));
+    let rejected = |pages: &[Value]| decode_all(&spec, pages).1.rejected.len();
+    assert_eq!(rejected(&[both(2), only_other.clone()]), 0);
+    assert_eq!(rejected(&[both(1), only_other.clone()]), 1);
+
+    // A sibling that first appears late is learned after one suspicion.
+    let mut pages = vec![page(json!({ "bids": [{ "price": 1 }] })); 20];
+    pages.extend([only_other.clone(), both(2), only_other.clone(), only_other]);
+    assert_eq!(rejected(&pages), 1);
+}
+
+#[test]
 fn a_renamed_array_of_a_table_is_reported_while_the_other_tables_get_rows() {
     let tables = json!([
         { "table": "orders", "columns": { "id": "/id" } },
