@@ -265,7 +265,8 @@ impl Follower {
         Some(self.matcher.log.numbers().end)
     }
 
-    fn restart(&mut self, log: CommitLog) {
+    fn restart(&mut self, mut log: CommitLog) {
+        log.note_omitted_parts();
         // A writer could not recognise the records that were matched with the previous log.
         self.unwanted_before = self.committed();
         self.matches.clear();

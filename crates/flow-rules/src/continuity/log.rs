@@ -132,7 +132,7 @@ impl CommitLog {
             self.complete_since = self.complete_since.max(earlier.map_or(0, |hole| hole.end));
         }
         if seq > self.seq {
-            self.unlogged_holder = rival;
+            self.unlogged_holder = self.unlogged_holder.max(rival);
         }
         // The sink has lost these commits.
         self.entries.iter_mut().rev().take_while(|entry| entry.seq > seq).for_each(|it| it.kind = EntryKind::Void);
@@ -181,12 +181,20 @@ impl CommitLog {
             self.entries.pop_front();
             self.first += 1;
         }
+        self.note_omitted_parts();
         while self.parts.get(1).is_some_and(|(first, _)| *first <= self.first) {
             self.parts.pop_front();
         }
         if self.entries.capacity() > 4 * self.entries.len().max(16) {
             self.entries.shrink_to(2 * self.entries.len());
         }
+    }
+
+    /// Notes whose records precede the first one. Their times cannot show which backlogs they concern, because those
+    /// have the times of another node's clock.
+    pub(super) fn note_omitted_parts(&mut self) {
+        let omitted = self.parts.iter().take_while(|(first, _)| *first < self.first);
+        self.unlogged_holder = self.unlogged_holder.max(omitted.map(|(_, part)| part.reader).max());
     }
 
     /// Returns a copy that starts at the number `from`.
@@ -221,7 +229,8 @@ impl CommitLog {
         parts.extend(tail.parts.iter().cloned());
         let earlier_hole = self.hole.as_ref().filter(|hole| tail.hole.as_ref().is_some_and(|it| it.start > hole.end));
         let complete_since = self.complete_since.max(earlier_hole.map_or(0, |hole| hole.end));
-        *self = CommitLog { first: self.first, entries, parts, complete_since, ..tail };
+        let unlogged_holder = self.unlogged_holder.max(tail.unlogged_holder);
+        *self = CommitLog { first: self.first, entries, parts, complete_since, unlogged_holder, ..tail };
     }
 
     /// Converts the times to a clock that is `by` milliseconds ahead.

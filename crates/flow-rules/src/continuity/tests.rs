@@ -396,6 +396,35 @@ fn a_backlog_is_doubtful_if_a_later_holder_has_stored_records_that_are_not_in_th
 }
 
 #[test]
+fn a_backlog_is_doubtful_if_a_later_holders_records_have_left_the_log_whatever_the_clocks_say() {
+    let flow = flow("overlap", RepeatRule::Sequence);
+    let seen = |identity, arrived| Seen { identity, arrived, is_expected: true };
+    // The first record is logged while the clock is an hour behind.
+    let log_of = |holder| {
+        let mut log = CommitLog::default();
+        log.claimed(ComparisonBasis::of(&flow), 0, START, None);
+        for (seq, holder, arrived) in [(1, holder, START), (2, 2, START + 3_620_000)] {
+            log.submit(LoggedBatch { seq, origin: part(holder, seq..seq + 1), records: vec![seen(seq, arrived)] });
+            log.committed();
+        }
+        log
+    };
+    let announced = |log: CommitLog| {
+        let (mut follower, holder, now) = (Follower::new(&flow), Token::first(1, 2), START + 3_620_000);
+        follower.follow(Announcement { holder, order: Moment(0), sent: now, is_start: true, log }, now);
+        follower.hand_over(None, now).log.unwrap()
+    };
+    for (holder, expected) in [(1, Sameness::New), (2, Sameness::Unlogged)] {
+        let (mut pruned, truncated) = (log_of(holder), announced(log_of(holder).tail(1)));
+        pruned.prune(START + 1, u64::MAX);
+        for log in [announced(pruned.tail(0)), pruned, truncated] {
+            let mut matcher = Matcher::of(&log, &part(1, 5..6), false, None, RepeatRule::Position);
+            assert_eq!(matcher.classify(seen(1, START + 3_600_000)), expected, "holder {holder}");
+        }
+    }
+}
+
+#[test]
 fn a_connection_that_lacks_a_channel_stays_incomplete_during_an_outage() {
     for (keeps_one_in, expected) in [(2, Settling), (1, Unknown)] {
         let mut pair = Pair::new("overlap", RepeatRule::UniqueKey);
