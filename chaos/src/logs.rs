@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 use crate::testbed::Testbed;
 
 /// Parts of the error messages that the injected faults can cause.
-const EXPECTED: [&str; 6] = [
+const EXPECTED: [&str; 7] = [
     // A full disk or a failed fsync causes these two.
     "could not be written durably",
     "this node cannot continue",
@@ -15,8 +15,9 @@ const EXPECTED: [&str; 6] = [
     "another process is using this node name",
     // A process was frozen, or the test machine stalled.
     "pipelines have blocked all data threads",
-    // A node that starts while it is cut off from the database fails its self-check.
+    // A node fails its checks while it is cut off from the database or from the feeds.
     "reason=sink_unreachable",
+    "reason=source_unreachable",
 ];
 /// The error that a node prints if it cannot start because its disk is full.
 const NO_ROOM: &str = "No space left on device";
