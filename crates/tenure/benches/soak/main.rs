@@ -9,6 +9,9 @@
 //! - After each cycle, a node is killed with SIGKILL, and restarted a thirtieth of a cycle later. Two nodes take turns,
 //!   starting with the coordinator. The third node is never killed, because a restart would hide a leak.
 //!
+//! The first third of the run has five kills in each cycle. The store keeps each flow's last eight holders, so the data
+//! directories reach their bound only after about 15 kills.
+//!
 //! `series.rs` lists what is sampled, and defines when a series levels off.
 //!
 //! ```console
@@ -51,6 +54,8 @@ const STARTS_PER_SECOND: usize = 2_000;
 const STEPS_PER_CYCLE: u32 = 300;
 /// Number of steps from one sample and one change of the catalogs to the next.
 const STEPS_PER_CHANGE: u32 = 30;
+/// Number of steps from one kill to the next, during the first third of the run.
+const STEPS_PER_EARLY_KILL: u32 = STEPS_PER_CYCLE / 5;
 /// Number of steps for which a killed node stays down.
 const DOWN_STEPS: u32 = 10;
 /// Number of steps in which every connection is reset once.
@@ -79,7 +84,7 @@ async fn main() {
     let mut database = SinkDatabase::new(Postgres::start_with_defaults()).await;
     for contestant in Contestant::selected(&[PACKED], &[]) {
         database.reset().await;
-        println!("\n== {}: {} feeds for {length:?}, with a kill every {cycle} s", contestant.name, shape.feeds);
+        println!("\n== {}: {} feeds for {length:?}, in cycles of {cycle} s", contestant.name, shape.feeds);
         run(&database, &shape, &contestant).await;
     }
 }
@@ -111,7 +116,8 @@ async fn run(database: &SinkDatabase, shape: &Shape, contestant: &Contestant) {
             series.sample(start.elapsed(), &mut nodes, database).await;
             catalogs.change();
         }
-        if step % STEPS_PER_CYCLE == 0 && step + DOWN_STEPS <= shape.steps {
+        let steps_per_kill = if step <= shape.steps / 3 { STEPS_PER_EARLY_KILL } else { STEPS_PER_CYCLE };
+        if step % steps_per_kill == 0 && step + DOWN_STEPS <= shape.steps {
             let victim = [first, second][kills % 2];
             nodes.fleet.kill(victim).expect("the node is killed");
             (kills, restart) = (kills + 1, Some((victim, step + DOWN_STEPS)));
