@@ -55,6 +55,11 @@ impl ThreadChoice {
     }
 }
 
+/// Returns how often the shared thread may poll its next pipeline, in a round that has `lasted` this long.
+pub fn allowed_polls(lasted: Duration) -> usize {
+    if lasted < MAX_ROUND_DURATION { MAX_POLLS_PER_ROUND } else { 0 }
+}
+
 /// Returns whether a flow that [may delay its reads](may_delay_reads) stops reading while a batch is written. The next
 /// batch cannot be written before that commit, so one read after it adds no latency.
 ///

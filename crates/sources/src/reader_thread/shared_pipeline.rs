@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tenure_codec::prefetch::prefetch;
 use tenure_document::moment::Moment;
 use tenure_flow_rules::{
-    reads::{MAX_POLLS_PER_ROUND, MAX_ROUND_DURATION, ThreadChoice},
+    reads::{ThreadChoice, allowed_polls},
     supervisor::Exit,
 };
 use tenure_pipeline::{gauge::Gauge, source::PipelineView, world::World};
@@ -150,8 +150,7 @@ impl SharedPipeline {
         round_start: &mut Option<Moment>,
     ) -> Option<Poller> {
         let (waker, now) = (Waker::from(Arc::clone(self)), self.world.now());
-        let is_late = now.since(*round_start.get_or_insert(now)) >= MAX_ROUND_DURATION;
-        for _ in 0..if is_late { 0 } else { MAX_POLLS_PER_ROUND } {
+        for _ in 0..allowed_polls(now.since(*round_start.get_or_insert(now))) {
             // A swap, unlike a store, makes the writes of every earlier waker visible to the poll.
             self.activity.swap(POLLING, Ordering::AcqRel);
             match catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll(&mut Context::from_waker(&waker)))) {
