@@ -4,12 +4,16 @@
 //! example, and an order book's update may have only asks. Another field therefore counts only if the document does not
 //! use it, it stands in place of one name of the step's pointer, and its elements have most of the expected fields.
 //!
-//! A *sibling* never counts. That is a similar field which has had other records beside the step's field, as asks do
-//! beside bids. A field with the same records is not a sibling, because an API may send both names before it drops one.
+//! A *sibling* does not count while the step's field keeps returning. That is a similar field which has had other records
+//! beside the step's field, as asks do beside bids. A field with the same records is not a sibling, even in another
+//! order or format, because an API may send both names before it drops one.
+
+use std::cmp::Ordering::Equal;
 
 use super::{
     message::Message,
     ndjson::pointer_parts,
+    number_order,
     plan::Plan,
     scan::{self, Raw},
     steps::{Path, Step},
@@ -23,6 +27,10 @@ const MAX_COMPARED_ELEMENTS: usize = 8;
 const MAX_TESTED_CANDIDATES: u8 = 8;
 /// Number of messages in which siblings are looked for, at the start and after each suspicion.
 const MAX_SIBLING_SEARCHES: u8 = 8;
+/// The siblings are forgotten after this many messages in a row in which a step has missed its field.
+const MAX_MISSES: u8 = 32;
+/// Longer values are not compared, because each is compared with many others.
+const MAX_COMPARED_BYTES: usize = 64;
 
 /// The siblings that a flow's earlier messages have had.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,6 +38,7 @@ pub(super) struct Siblings {
     /// Hashes of the latest names.
     names: [u32; 4],
     searches: u8,
+    misses: u8,
 }
 
 impl Siblings {
@@ -40,8 +49,10 @@ impl Siblings {
     }
 
     pub(super) fn learn(&mut self, evidence: StepEvidence) {
-        let searches = self.searches.saturating_add(u8::from(evidence.found != 0));
-        *self = Siblings { names: evidence.siblings, searches: if evidence.renamed() == 0 { searches } else { 0 } };
+        let StepEvidence { found, missed, siblings: names, .. } = evidence;
+        let searches = if evidence.renamed() == 0 { self.searches.saturating_add(u8::from(found != 0)) } else { 0 };
+        let misses = if missed & !found == 0 { 0 } else { self.misses + 1 };
+        *self = if misses < MAX_MISSES { Siblings { names, searches, misses } } else { Siblings::default() };
     }
 }
 
@@ -50,6 +61,8 @@ impl Siblings {
 pub(super) struct StepEvidence {
     /// The last step has found its field.
     pub(super) found: u64,
+    /// An element lacks the field of a step.
+    missed: u64,
     /// An element seems to have its records in another field.
     suspected: u64,
     tested_candidates: u8,
@@ -71,6 +84,7 @@ impl StepEvidence {
                 self.siblings[0] = name;
             }
         } else if path.has_missed && (self.found | self.suspected) & bit == 0 {
+            self.missed |= bit;
             self.suspected |= search.find_field(path, &mut self.tested_candidates).map_or(0, |_| bit);
         }
     }
@@ -117,15 +131,18 @@ impl Search<'_> {
 
     fn find_in(&self, element: &str, step: &Step, expected: &[Box<str>]) -> Option<u32> {
         let (parts, mut found) = (&step.parts, None);
+        let is_similar = |record: &str| self.is_similar(record, expected);
+        let first_record = |value| self.find_element(value, (step, expected), MAX_COMPARED_ELEMENTS, is_similar);
         let own = match (value_at(element, parts), self.seeks_sibling) {
-            (Some(value), true) => Some(self.first_record(value, step, expected)?),
+            (Some(value), true) => Some(Vec::from_iter(short_values(first_record(value)?, expected))),
             (None, false) => None,
             _ => return None,
         };
-        let is_candidate = |value| {
-            let record = self.first_record(value, step, expected);
-            record.is_some_and(|record| own.is_none_or(|own| is_different(own, record, expected)))
+        let lacks_copy = |value, own: &[_]| {
+            self.find_element(value, (step, expected), usize::MAX, |other| may_be_copy(own, other, expected)).is_none()
         };
+        let is_candidate =
+            |value| first_record(value).is_some() && own.as_ref().is_none_or(|own| lacks_copy(value, own));
         for at in 0..parts.len() {
             for parent in xml::find(element, &parts[..at]) {
                 scan::members_while(parent.text, |name, value| {
@@ -144,16 +161,24 @@ impl Search<'_> {
         found
     }
 
-    /// Returns the first element of `value` that resembles the step's elements.
-    fn first_record<'t>(&self, value: Raw<'t>, step: &Step, expected: &[Box<str>]) -> Option<&'t str> {
+    fn is_similar(&self, element: &str, expected: &[Box<str>]) -> bool {
+        let present = expected.chunks(1).filter_map(|field| value_at(element, field)).count();
+        // Without expected fields, the only other evidence is that the codec finds no records at all.
+        element.starts_with(['{', '[']) && (present * 2 > expected.len() || expected.is_empty() && !self.is_branch)
+    }
+
+    /// Searches the first `limit` elements that the step would select in `value`.
+    fn find_element<'t>(
+        &self,
+        value: Raw<'t>,
+        (step, expected): (&Step, &[Box<str>]),
+        limit: usize,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Option<&'t str> {
         let (mut found, mut count) = (None, 0);
         let mut compare = |element: &'t str| {
-            let present = expected.chunks(1).filter_map(|field| value_at(element, field)).count();
-            // Without expected fields, the only other evidence is that the codec finds no records at all.
-            let is_similar = present * 2 > expected.len() || expected.is_empty() && !self.is_branch;
-            found = (element.starts_with(['{', '[']) && is_similar).then_some(element);
-            count += 1;
-            found.is_none() && count < MAX_COMPARED_ELEMENTS
+            (found, count) = (is_wanted(element).then_some(element), count + 1);
+            found.is_none() && count < limit
         };
         if step.is_members {
             scan::members_while(value.text, |_, member| compare(member.text));
@@ -172,10 +197,17 @@ impl Search<'_> {
     }
 }
 
-/// True if two records have different values in one of these fields.
-fn is_different(first: &str, second: &str, fields: &[Box<str>]) -> bool {
-    let mut pairs = fields.chunks(1).filter_map(|field| value_at(first, field).zip(value_at(second, field)));
-    pairs.any(|(first, second)| first.text != second.text)
+/// Returns the values of a record's fields, without quotes.
+fn short_values<'t>(record: &'t str, fields: &[Box<str>]) -> impl Iterator<Item = Option<&'t str>> {
+    let values = fields.chunks(1).map(move |field| value_at(record, field));
+    values.map(|value| Some(value?.text).filter(|it| it.len() <= MAX_COMPARED_BYTES).map(|it| it.trim_matches('"')))
+}
+
+/// True unless most of the fields that both records have are different.
+fn may_be_copy(values: &[Option<&str>], other: &str, fields: &[Box<str>]) -> bool {
+    let pairs = values.iter().zip(short_values(other, fields)).filter_map(|(own, other)| own.zip(other));
+    let is_same = |(own, other): (&str, &str)| own == other || number_order::compare(own, other) == Some(Equal);
+    pairs.map(|pair| if is_same(pair) { 1 } else { -1 }).sum::<i32>() >= 0
 }
 
 /// Uses the pointers of XML for JSON too, because they accept more shapes.

@@ -196,14 +196,18 @@ fn a_page_with_only_a_known_sibling_is_not_rejected_but_a_page_with_a_former_cop
     let spec = table(&json!({ "each": ["/data", "/bids"], "position": "^/next" }), &json!({ "price": "/price" }));
     let page = |element: Value| json!({ "data": [element], "next": "c1" });
     let only_other = page(json!({ "other": [{ "price": 3 }] }));
-    let both = |price: u32| page(json!({ "bids": [{ "price": 1 }], "other": [{ "price": price }] }));
+    let beside = |other: Value| page(json!({ "bids": [{ "price": 1 }, { "price": 4 }], "other": other }));
+    let both = beside(json!([{ "price": 2 }]));
     let rejected = |pages: &[Value]| decode_all(&spec, pages).1.rejected.len();
-    assert_eq!(rejected(&[both(2), only_other.clone()]), 0);
-    assert_eq!(rejected(&[both(1), only_other.clone()]), 1);
+    assert_eq!(rejected(&[both.clone(), only_other.clone()]), 0);
+    for copy in [json!([{ "price": 1 }]), json!([{ "price": "4.0" }, { "price": "1.0" }])] {
+        assert_eq!(rejected(&[beside(copy), only_other.clone()]), 1);
+    }
+    assert_eq!(rejected(&[vec![both.clone()], vec![only_other.clone(); 40]].concat()), 8);
 
     // A sibling that first appears late is learned after one suspicion.
     let mut pages = vec![page(json!({ "bids": [{ "price": 1 }] })); 20];
-    pages.extend([only_other.clone(), both(2), only_other.clone(), only_other]);
+    pages.extend([only_other.clone(), both, only_other.clone(), only_other]);
     assert_eq!(rejected(&pages), 1);
 }
 
