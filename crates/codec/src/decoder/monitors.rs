@@ -7,7 +7,7 @@ use tenure_flow_rules::vitals::{BatchTimes, ColumnFill, DataFindings, DataMonito
 
 use super::{
     FrameDecoder, Mark, date_columns::text_of, numbering::Numbering, opening::Opening, record_times::RecordTimes,
-    row::RowReader,
+    renaming::Siblings, row::RowReader,
 };
 use crate::{
     record::{Batch, Position, Rows},
@@ -25,6 +25,7 @@ pub(super) struct Monitors {
     may_go_back: bool,
     /// Present until the first positions after a gap have been recorded.
     pub(super) opening: Option<Box<Opening>>,
+    siblings: Option<Box<Siblings>>,
 }
 
 /// True if records have positions, and no declared order protects the table against a replay.
@@ -41,7 +42,13 @@ impl Monitors {
             numbering: Numbering::of(spec, stored),
             times: RecordTimes::of(spec),
             opening: None,
+            siblings: None,
         })
+    }
+
+    /// Only a flow with `each` needs these.
+    pub(super) fn siblings(&mut self) -> &mut Siblings {
+        self.siblings.get_or_insert_default()
     }
 
     /// Notes the position of a record. `is_kept` is false if the record is filtered out.

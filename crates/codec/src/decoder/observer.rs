@@ -2,7 +2,7 @@
 
 use tenure_flow_rules::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
 
-use super::renaming::{Siblings, StepEvidence};
+use super::renaming::StepEvidence;
 
 /// Maximum number of bytes quoted from a message.
 const MAX_SAMPLE_BYTES: usize = 300;
@@ -20,7 +20,6 @@ pub(super) struct Observer {
     has_good_records: bool,
     /// The number of the [bit](StepEvidence) that the symptom `RenamedArray` is about.
     renamed_bit: u32,
-    pub(super) siblings: Siblings,
 }
 
 impl Observer {
@@ -53,7 +52,6 @@ impl Observer {
 
     /// Notes what a message shows about the steps of `each`. A field counts as renamed until its step finds it again.
     pub(super) fn note_steps(&mut self, evidence: StepEvidence, bytes: &[u8]) {
-        self.siblings.learn(evidence);
         let is_renamed = |symptom: &Symptom| symptom.kind == SymptomKind::RenamedArray;
         self.symptom.take_if(|symptom| is_renamed(symptom) && evidence.found & (1 << self.renamed_bit) != 0);
         if evidence.renamed() != 0 {

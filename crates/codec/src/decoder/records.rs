@@ -398,7 +398,7 @@ impl Records {
         values.reset();
         reading.context = context_of(&values.rows);
         let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
-        expansion.evidence = self.observer.siblings.next_evidence();
+        expansion.evidence = self.monitors.siblings().next_evidence();
         let (mut path, mut has_records) = (Path::new(text, &last_id, &[]), false);
         let mut for_identity = None;
         each.steps.walk_from(Some(first), &mut path, &mut |path| {
@@ -434,6 +434,7 @@ impl Records {
         }
         if is_wanted {
             expansion.evidence.note(&self.rows.plan, (each, None), &path);
+            self.monitors.siblings().learn(expansion.evidence);
             self.observer.note_steps(expansion.evidence, text.as_bytes());
         }
         Ok(match (is_found, expansion.evidence.renamed()) {
@@ -461,8 +462,9 @@ impl Records {
     #[inline(never)]
     fn branches_of_message(&mut self, text: &str, new: Option<NewRecord>, limit: usize, reading: &mut Reading<'_, '_>) {
         let (mut expansion, last_id) = (Expansion::new(&self.rows, text, limit), Cell::new(0));
-        expansion.evidence = self.observer.siblings.next_evidence();
+        expansion.evidence = self.monitors.siblings().next_evidence();
         self.branches(&mut expansion, &Path::new(text, &last_id, &[]), new, reading);
+        self.monitors.siblings().learn(expansion.evidence);
         self.observer.note_steps(expansion.evidence, text.as_bytes());
         if reading.lacks_branches(&expansion) {
             self.observer.note_symptom(SymptomKind::NoArray, text.as_bytes());
