@@ -18,7 +18,11 @@ use super::{
 use crate::{
     cluster_state::ClusterState,
     lifecycle::{Lifecycle, Records},
-    placement::{Move, PlacementInput, StandbyPlan, Standbys, capacity::with_arrivals, input::Override},
+    placement::{
+        FlowSlot, Move, PlacementInput, Plan, StandbyPlan, Standbys,
+        capacity::{divert, with_arrivals},
+        input::Override,
+    },
     store_entry::{Assignment, Phase, Why},
 };
 
@@ -82,15 +86,23 @@ impl<'a> Inputs<'a> {
         self.outstanding(id)?.assignment_to_run()
     }
 
-    /// Returns the changes of standbys that go with `moves`. `occupied` must return the weight that now occupies each
-    /// node with a capacity limit.
-    pub(super) fn plan_standbys(
+    /// [Diverts](divert) the moves that should not wait for capacity, and returns the changes of standbys that go with
+    /// the plan. `occupied` is the weight that now occupies each node with a capacity limit.
+    pub(super) fn complete_plan<'v>(
         &self,
+        plan: &mut Plan,
+        flows: (&PlacementInput, impl Fn(&FlowId) -> Option<&'v FlowSlot>),
         standbys: &Standbys,
-        moves: &[Move],
-        occupied: impl FnOnce() -> BTreeMap<NodeName, u64>,
+        occupied: &BTreeMap<NodeName, u64>,
     ) -> StandbyPlan {
-        standbys.plan(moves, || with_arrivals(self.cluster_state, |flow| self.written(flow), occupied(), moves))
+        let (state, written) = (self.cluster_state, |flow: &FlowId| self.written(flow));
+        let plan_standbys =
+            |moves: &[Move]| standbys.plan(moves, || with_arrivals(state, written, occupied.clone(), moves));
+        let first = plan_standbys(&plan.moves);
+        match divert(state, written, occupied.clone(), flows, &first.vacated, plan) {
+            true => plan_standbys(&plan.moves),
+            false => first,
+        }
     }
 
     /// Builds the planner's input from every flow.

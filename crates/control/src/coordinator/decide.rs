@@ -42,14 +42,16 @@ pub(super) type Cases<'a> = BTreeMap<&'a FlowId, FlowCase<'a>>;
 /// the same decision.
 pub(super) fn decide_from_scratch(inputs: &Inputs<'_>) -> Decision {
     let cases: Cases<'_> = Records::all(inputs.cluster_state).map(|it| (it.id, inputs.case(it))).collect();
-    let moves = plan(&inputs.complete_view(), &inputs.settings.policy).moves;
-    let fitting = placement::fitting(inputs.cluster_state, |flow| inputs.written(flow), &moves);
+    let view = inputs.complete_view();
+    let mut plan = plan(&view, &inputs.settings.policy);
     let mut standbys = Standbys::new(inputs.cluster_state);
     for case in cases.values() {
         standbys.update(inputs.cluster_state, &case.records, case.written());
     }
-    let occupied = || occupancy(inputs.cluster_state, |flow| inputs.written(flow));
-    let standbys = inputs.plan_standbys(&standbys, &moves, occupied);
+    let occupied = occupancy(inputs.cluster_state, |flow| inputs.written(flow));
+    let slot = |id: &FlowId| view.flows.binary_search_by(|slot| slot.id.cmp(id)).ok().map(|flow| &view.flows[flow]);
+    let standbys = inputs.complete_plan(&mut plan, (&view, slot), &standbys, &occupied);
+    let fitting = placement::fitting(inputs.cluster_state, |flow| inputs.written(flow), &plan.moves);
     decide(inputs, &cases, fitting, &standbys, cases.values().filter_map(FlowCase::will_have_left))
 }
 

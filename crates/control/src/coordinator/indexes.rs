@@ -56,12 +56,12 @@ impl Indexes {
             examined += 1;
         }
 
-        let (plan, read) = index.plan(&inputs.settings.policy, Detail::SomeUnplaced, || inputs.complete_view());
+        let (mut plan, read) = index.plan(&inputs.settings.policy, Detail::SomeUnplaced, || inputs.complete_view());
         if needs_reserved_capacity(inputs, index, &changed, &plan.moves) {
             return (None, examined + read);
         }
+        let standbys = inputs.complete_plan(&mut plan, index.flows(), standbys, index.occupancy());
         let fitting = index.fitting(state, |flow| inputs.written(flow), &plan.moves);
-        let standbys = inputs.plan_standbys(standbys, &plan.moves, || index.occupancy().clone());
         let flows = self.due.iter().chain(plan.moves.iter().map(|m| &m.flow));
         let cases: Cases<'_> = flows.filter_map(|id| inputs.find(id)).map(|case| (case.records.id, case)).collect();
         let leaving = self.leaving.iter().chain(inputs.backoffs.flows()).inspect(|_| examined += 1);

@@ -1,16 +1,20 @@
 //! Checks a plan against the capacity that is free right now. The planner counts a moving flow only against its target
 //! node. This module also counts the flow against its current node. As a result, a full node receives no new flow until
-//! one of its flows or standbys has actually left.
+//! one of its flows or standbys has actually left. A flow that needs a node does not wait for that if another node has
+//! room.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_document::id::{FlowId, NodeName};
 
-use super::plan::Move;
+use super::{
+    input::{FlowSlot, PlacementInput},
+    plan::{Move, Plan},
+};
 use crate::{
     cluster_state::ClusterState,
     lifecycle::Records,
-    store_entry::{Assignment, Phase, Purpose},
+    store_entry::{Assignment, Phase, Purpose, Why},
 };
 
 /// The moves of a plan, split by whether their target has capacity now. Both lists keep the plan's order.
@@ -82,20 +86,66 @@ pub(super) fn split<'p, 'm>(
     mut occupied: BTreeMap<NodeName, u64>,
     moves: &'m [Move],
 ) -> Fitting<'m> {
-    let (now, later) = moves.iter().partition(|m| {
-        let (Some(total), Some(most)) = (occupied.get_mut(&m.to), limit(cluster_state, &m.to)) else { return true };
-        let Some(records) = Records::find(cluster_state, &m.flow) else { return true };
-        if occupied_by(cluster_state, &records, written(&m.flow)).contains(&m.to) {
-            return true;
-        }
-        let after = total.saturating_add(records.flow.value.weight());
-        let fits = after <= most;
-        if fits {
-            *total = after;
-        }
-        fits
-    });
+    let (now, later) = moves.iter().partition(|m| reserve(cluster_state, &written, &mut occupied, &m.flow, &m.to));
     Fitting { now, later }
+}
+
+/// Adds a flow's weight to a node in `occupied`. Returns false, and changes nothing, if the flow does not fit there.
+fn reserve<'p>(
+    cluster_state: &'p ClusterState,
+    written: impl Fn(&FlowId) -> Option<&'p Assignment>,
+    occupied: &mut BTreeMap<NodeName, u64>,
+    flow: &FlowId,
+    node: &NodeName,
+) -> bool {
+    let (Some(total), Some(most)) = (occupied.get_mut(node), limit(cluster_state, node)) else { return true };
+    let Some(records) = Records::find(cluster_state, flow) else { return true };
+    if occupied_by(cluster_state, &records, written(flow)).contains(node) {
+        return true;
+    }
+    let after = total.saturating_add(records.flow.value.weight());
+    let fits = after <= most;
+    if fits {
+        *total = after;
+    }
+    fits
+}
+
+/// Finds another target for each flow that needs a node, and whose planned target has no capacity until another flow
+/// has left it. That can take as long as an overlap or a flush. The new target must have room both now and after the
+/// plan, so that no other move is delayed. Returns true if the plan has changed.
+///
+/// A flow does wait for a node in `vacated`, because removing a standby takes only one write. `slot` looks up a flow
+/// whose requirements are in `view`.
+pub(crate) fn divert<'p, 'v>(
+    cluster_state: &'p ClusterState,
+    written: impl Fn(&FlowId) -> Option<&'p Assignment>,
+    mut occupied: BTreeMap<NodeName, u64>,
+    (view, slot): (&PlacementInput, impl Fn(&FlowId) -> Option<&'v FlowSlot>),
+    vacated: &BTreeSet<NodeName>,
+    Plan { moves, loads, .. }: &mut Plan,
+) -> bool {
+    let mut fits = |flow: &FlowId, node: &NodeName| reserve(cluster_state, &written, &mut occupied, flow, node);
+    let waiting: Vec<&mut Move> = moves.iter_mut().filter(|m| !fits(&m.flow, &m.to)).collect();
+    let mut has_changed = false;
+    for m in waiting {
+        let is_urgent = !matches!(m.why, Why::Balance { .. } | Why::Requested) && !vacated.contains(&m.to);
+        let (true, Some(flow), Some(planned)) = (is_urgent, slot(&m.flow), view.node(&m.to)) else { continue };
+        let mut others: Vec<_> = view.nodes.iter().enumerate().collect();
+        others.retain(|(index, node)| {
+            node.state.takes()
+                && node.has(&view.requires[flow.require as usize])
+                && m.from.as_ref() != Some(&node.name)
+                && node.capacity.is_none_or(|most| loads[*index].after.saturating_add(flow.weight) <= most)
+        });
+        others.sort_by_key(|(index, _)| loads[*index].after);
+        if let Some((index, node)) = others.into_iter().find(|(_, node)| fits(&m.flow, &node.name)) {
+            loads[planned as usize].after -= flow.weight;
+            loads[index].after += flow.weight;
+            (m.to, m.to_session, has_changed) = (node.name.clone(), node.session, true);
+        }
+    }
+    has_changed
 }
 
 /// Returns the nodes that have a capacity limit.

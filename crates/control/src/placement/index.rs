@@ -10,7 +10,7 @@ use tenure_document::id::{FlowId, NodeName};
 use super::{
     capacity::{self, Fitting},
     classes::Classes,
-    input::{Builder, Location, Override, PlacementInput},
+    input::{Builder, FlowSlot, Location, Override, PlacementInput},
     plan::{Detail, Move, Plan, plan, plan_from_tables},
     policy::Policy,
     tables::Tables,
@@ -136,6 +136,11 @@ impl Index {
     /// Returns the same result as [`capacity::occupancy`].
     pub(crate) fn occupancy(&self) -> &BTreeMap<NodeName, u64> {
         &self.occupied
+    }
+
+    /// Returns the nodes and the requirements, and a function that looks up a flow.
+    pub(crate) fn flows<'i>(&'i self) -> (&'i PlacementInput, impl Fn(&FlowId) -> Option<&'i FlowSlot>) {
+        (&self.builder.view, |id: &FlowId| self.tables.flow(id))
     }
 
     pub(super) fn has_unassigned(&self) -> bool {
