@@ -29,6 +29,10 @@ fn serve(provider: &Arc<Mutex<Provider>>) -> Upstream {
     let provider = Arc::clone(provider);
     Upstream::start(move |mut client| {
         let ((head, form), mut state) = (client.request_with_body(), provider.lock().unwrap());
+        // A flow that moves can close a new connection before it has sent its request.
+        if head.is_empty() {
+            return;
+        }
         if head.starts_with("GET") {
             let is_valid = header(&head, "authorization") == Some(&format!("Bearer access-{}", state.current));
             state.used = if is_valid { state.current } else { state.used };
