@@ -12,7 +12,7 @@ use tenure_flow_rules::{
     backfill::{
         AfterHistoryPage, BackfillPlan, BackfillSituation, BackfillTask, Fill, HistoryScale, HistoryTraits, retry_delay,
     },
-    gap::{BackfillProgress, GapEvent, GapKey, MAX_GAPS_PER_FLOW, Shortfall, SinkTime},
+    gap::{BackfillProgress, GapEvent, GapKey, Shortfall, SinkTime},
     grant::Grant,
 };
 use tracing::{info, warn};
@@ -26,7 +26,7 @@ use crate::{
     gauge::Gauge,
     sink::{
         archive::{Archive, StoredGaps},
-        ledger::{Ledger, READ_BACK_PERIOD},
+        ledger::Ledger,
     },
     source::Opener,
     world::World,
@@ -137,7 +137,7 @@ impl RunningFiller {
             self.ledger_written().await;
             self.writer.changes.notified().now_or_never();
             // A ledger that cannot be used has a warning of its own.
-            match archive.gaps(vec![grant.flow.clone()], READ_BACK_PERIOD.as_millis() as u64, MAX_GAPS_PER_FLOW).await {
+            match ledger.history(&grant.flow, Arc::clone(archive)).await {
                 Ok(stored) if ledger.warning().is_none() => return stored,
                 _ => failures += 1,
             }

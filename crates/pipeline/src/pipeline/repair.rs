@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tenure_codec::record::{Batch, Position};
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
-    gap::{GapEvent, LossCause, LostCommits, MAX_GAPS_PER_FLOW, RecordLoss},
+    gap::{GapEvent, LossCause, LostCommits, RecordLoss},
     last_commit::{AfterLostFence, LastCommit, awaits_seek, has_earlier_claim, has_own_file},
     supervisor::Exit,
 };
@@ -17,7 +17,7 @@ use crate::{
         Claimed, Written,
         commits::{FlowCommits, Rewind},
         driver::lease_unconfirmed,
-        ledger::{LedgerError, READ_BACK_PERIOD},
+        ledger::LedgerError,
     },
     stop::Stop,
 };
@@ -48,9 +48,9 @@ async fn before_lost_fence(
 ) -> Result<Option<LastCommit>, Exit> {
     let (Parts { grant, spec, sink, .. }, lost) = (parts, commits.before_lost_fence());
     let is_open = |last: &LastCommit| claimed.seq == 0 && (lost.is_none() || last.may_precede_first_claim(spec));
-    let Some((last, archive)) = commits.unreported().filter(is_open).zip(sink.archive()) else { return Ok(lost) };
-    let read = archive.gaps(vec![grant.flow.clone()], READ_BACK_PERIOD.as_millis() as u64, MAX_GAPS_PER_FLOW);
-    let gaps = match parts.unless_stopped(read).await? {
+    let Some(last) = commits.unreported().filter(is_open) else { return Ok(lost) };
+    let Some((archive, ledger)) = sink.archive().zip(sink.ledger()) else { return Ok(lost) };
+    let gaps = match parts.unless_stopped(ledger.history(&grant.flow, Arc::clone(&archive))).await? {
         Ok(stored) => stored.gaps,
         Err(LedgerError::Unavailable(_)) => Vec::new(),
         Err(LedgerError::Failed(reason)) => return Err(Exit::Failed(reason)),

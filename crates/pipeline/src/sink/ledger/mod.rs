@@ -4,6 +4,7 @@
 //! each event changes the gaps.
 
 mod earlier;
+mod histories;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -26,9 +27,10 @@ use tenure_flow_rules::{
     gap::{self, FenceBefore, Gap, GapEvent, GapKind, Interruption, SinkClock, SinkTime, reasons},
     grant::Grant,
 };
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tracing::{info, warn};
 
+use self::histories::HistoryQueue;
 use super::{FlowSink, archive::Archive, commits::FlowCommits};
 use crate::{
     gauge::{Gauge, RecallSlot, Recalled},
@@ -47,8 +49,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an unusable table is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The age up to which gaps are read back. It keeps the start of the period a valid time in every database.
-pub(crate) const READ_BACK_PERIOD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Allowance for the error of converting a time from a node's clock to the sink's clock.
 const CLOCK_MARGIN_MS: i64 = 1_000;
 
@@ -85,6 +85,7 @@ struct LedgerState {
     table: Box<dyn GapTable>,
     world: Arc<dyn World>,
     queue: Mutex<EventQueue>,
+    histories: Mutex<HistoryQueue>,
     /// See [`Ledger::track`].
     commits: Mutex<HashMap<FlowId, Weak<FlowCommits>>>,
     /// See [`Ledger::watch`].
@@ -143,8 +144,8 @@ enum LedgerJob {
 impl Ledger {
     /// Creates the ledger. A background task runs only while there are events to write.
     pub fn new(table: Box<dyn GapTable>, world: Arc<dyn World>) -> Ledger {
-        let (queue, commits, watchers, created, is_unavailable) = Default::default();
-        Ledger(Arc::new(LedgerState { table, world, queue, commits, watchers, created, is_unavailable }))
+        let (queue, histories, commits, watchers, created, is_unavailable) = Default::default();
+        Ledger(Arc::new(LedgerState { table, world, queue, histories, commits, watchers, created, is_unavailable }))
     }
 
     /// Compares the flow's next claim with `commits`, and notes the flow's gaps there.
@@ -232,29 +233,6 @@ impl Ledger {
     /// Copies what the ledger knows about the flow's earlier runs to `gauge`, once the queued events are written.
     pub(crate) fn recall(&self, flow: &FlowId, gauge: &Arc<Gauge>) {
         self.push(flow.clone(), LedgerJob::Recall(Arc::downgrade(gauge.recall_slot())));
-    }
-
-    /// Reads the flow's gaps once its queued events are written, and retries until the result is dropped. The query runs
-    /// in a task of its own, because a pipeline polls nothing else while it waits to send its next request.
-    pub(crate) fn read_back(&self, flow: &FlowId, archive: Arc<dyn Archive>) -> BoxFuture<'static, Vec<Gap>> {
-        let (ledger, flow, (sender, receiver)) = (self.clone(), flow.clone(), oneshot::channel());
-        self.0.world.spawn(Box::pin(async move {
-            while !sender.is_closed() {
-                if ledger.is_behind(&flow) {
-                    ledger.0.world.sleep(ROUND_INTERVAL).await;
-                    continue;
-                }
-                match archive
-                    .gaps(vec![flow.clone()], READ_BACK_PERIOD.as_millis() as u64, gap::MAX_GAPS_PER_FLOW)
-                    .await
-                {
-                    Ok(stored) => return drop(sender.send(stored.gaps)),
-                    Err(LedgerError::Unavailable(_)) => return,
-                    Err(LedgerError::Failed(_)) => ledger.0.world.sleep(RECHECK_INTERVAL).await,
-                }
-            }
-        }));
-        Box::pin(async { receiver.await.unwrap_or_default() })
     }
 
     /// True if events of the flow are waiting for a ledger that is in use.

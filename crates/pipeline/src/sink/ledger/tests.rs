@@ -1,9 +1,10 @@
-//! Tests how the ledger repeats a failed write.
+//! Tests how the ledger repeats a failed write, and how it combines reads.
 
 use futures_util::{FutureExt as _, future::ready};
 use tenure_flow_rules::gap::{GapKey, LossCause, RecordLoss, ResumeEvidence};
 
-use super::*;
+use super::{histories::MAX_FLOWS_PER_READ, *};
+use crate::sink::archive::{RejectedOrder, StoredGaps, StoredRejected};
 
 /// A table with the gaps of one flow.
 #[derive(Clone, Default)]
@@ -133,4 +134,59 @@ fn a_retry_does_not_duplicate_a_loss_if_a_new_holder_has_closed_the_gap() {
     let with_open_gap = table();
     with_open_gap.record(&[lasting_silence()], &[]);
     assert_eq!(with_open_gap.record(&[lost(5)], &[0]), [("quiet".into(), None), ("gap".into(), Some(5))]);
+}
+
+/// Has one gap for each flow, and notes the number of flows in each query.
+#[derive(Default)]
+struct CountingArchive {
+    queries: Mutex<Vec<usize>>,
+    is_down: bool,
+}
+
+impl Archive for CountingArchive {
+    fn gaps(&self, flows: Vec<FlowId>, _: u64, _: usize) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
+        self.queries.lock().push(flows.len());
+        let mut stored = StoredGaps::default();
+        for flow in &flows {
+            let mut gaps = Vec::new();
+            gap::record(&mut gaps, flow, Token::first(1, 1), &lost(1), SinkClock { node: Moment(9_000), sink: 9_000 });
+            stored.gaps.extend(gaps);
+        }
+        let error = LedgerError::Failed(Reason::new(Code::SinkUnreachable, "no response"));
+        Box::pin(ready(if self.is_down { Err(error) } else { Ok(stored) }))
+    }
+
+    fn rejected(
+        &self,
+        _: &FlowId,
+        _: RejectedOrder,
+        _: usize,
+    ) -> BoxFuture<'static, Result<Vec<StoredRejected>, Reason>> {
+        unreachable!("the ledger reads only gaps")
+    }
+
+    fn count_rejected(&self, _: &FlowId, _: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
+        unreachable!("the ledger reads only gaps")
+    }
+
+    fn rejected_counts(&self, _: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, u64>, Reason>> {
+        unreachable!("the ledger reads only gaps")
+    }
+}
+
+#[test]
+fn flows_that_read_their_gaps_at_the_same_time_share_queries_and_a_failure() {
+    for (is_down, queries) in [(false, &[MAX_FLOWS_PER_READ, 3][..]), (true, &[MAX_FLOWS_PER_READ])] {
+        let archive = Arc::new(CountingArchive { is_down, ..CountingArchive::default() });
+        let ledger = Ledger::new(Box::new(FailingTable::default()), Arc::new(StoppedClock));
+        let flows = Vec::from_iter((0..MAX_FLOWS_PER_READ + 3).map(|n| FlowId::new(&format!("f{n}")).unwrap()));
+        drop(ledger.history(&flows[0], archive.clone()));
+        let reads = Vec::from_iter(flows.iter().map(|flow| ledger.history(flow, archive.clone())));
+        ledger.read_histories().now_or_never().unwrap();
+        assert_eq!(*archive.queries.lock(), queries);
+        for (flow, read) in flows.into_iter().zip(reads) {
+            let found = read.now_or_never().unwrap().map(|it| Vec::from_iter(it.gaps.into_iter().map(|gap| gap.flow)));
+            assert_eq!(found.ok(), (!is_down).then(|| vec![flow]));
+        }
+    }
 }
