@@ -17,6 +17,16 @@ const OWNER_STRIDE: u64 = 67;
 /// Maximum length of a cached lead, in bytes. With this length, an entry fills one cache line of the processor.
 const MAX_LEAD_BYTES: usize = 48;
 
+/// For each length, the mask that keeps that many bytes of a little-endian number.
+static MASKS: [u128; 17] = {
+    let (mut masks, mut length) = ([0; 17], 1);
+    while length < masks.len() {
+        masks[length] = u128::MAX >> (128 - 8 * length);
+        length += 1;
+    }
+    masks
+};
+
 thread_local! {
     static LEADS: RefCell<Leads> = RefCell::new(Leads(Box::new([Lead::EMPTY; SLOTS])));
 }
@@ -61,8 +71,8 @@ impl Lead {
         let length = usize::from(self.length);
         // Most leads are short enough to be compared as one number, which saves a call to `memcmp`.
         match (self.text.first_chunk(), text.first_chunk()) {
-            (Some(own), Some(other)) if (1..=16).contains(&length) => {
-                u128::from_le_bytes(*own) == u128::from_le_bytes(*other) & (u128::MAX >> (128 - 8 * length))
+            (Some(own), Some(other)) if length < MASKS.len() => {
+                u128::from_le_bytes(*own) == u128::from_le_bytes(*other) & MASKS[length]
             }
             _ => text.starts_with(&self.text[..length]),
         }

@@ -7,7 +7,7 @@ use super::{
     BYTE_ORDER_MARK,
     leads::{Leads, Owner},
     position::{Mark, PositionKind, mark},
-    scan::{Name, Raw, Scan, unquoted},
+    scan::{Name, Raw, Scan, end_of_number, end_of_plain_text, unquoted},
     xml,
 };
 use crate::record::{Cell, Rows};
@@ -18,12 +18,33 @@ use crate::record::{Cell, Rows};
 pub(super) struct PointerTree {
     /// The destinations (such as columns) of the value at this pointer.
     targets: Vec<ValueTarget>,
+    /// Present if there are no children, and no other targets than these.
+    usual: Option<UsualTargets>,
     /// The child pointers, sorted by name.
     children: Vec<(Box<str>, PointerTree)>,
     /// Identifies `children` in the thread's cache of keys.
     owner: Owner,
     /// Present at the root if the JSON was converted from XML.
     xml: Option<Box<Syntax>>,
+}
+
+/// The targets that most values have.
+#[derive(Clone, Copy, Debug)]
+struct UsualTargets {
+    column: Option<u16>,
+    is_position: bool,
+}
+
+impl UsualTargets {
+    fn of(targets: &[ValueTarget]) -> Option<UsualTargets> {
+        targets.iter().try_fold(UsualTargets { column: None, is_position: false }, |usual, target| match *target {
+            ValueTarget::Position => Some(UsualTargets { is_position: true, ..usual }),
+            ValueTarget::Column(column) if usual.column.is_none() => {
+                Some(UsualTargets { column: Some(column.try_into().ok()?), ..usual })
+            }
+            _ => None,
+        })
+    }
 }
 
 /// How a flow's pointers and columns interpret its JSON.
@@ -146,9 +167,11 @@ impl PointerTree {
                 place.children.insert(at, (part, PointerTree::default()));
                 at
             });
+            place.usual = None;
             place = &mut place.children[at].1;
         }
         place.targets.push(target);
+        place.usual = UsualTargets::of(&place.targets).filter(|_| place.children.is_empty());
     }
 
     fn search(&self, name: &str) -> Result<usize, usize> {
@@ -275,7 +298,9 @@ impl PointerTree {
 
     fn members<'t>(&self, scan: &mut Scan<'t>, found: &mut Found<'_, 't>, leads: &mut Leads) -> Option<()> {
         scan.enter()?;
-        for nth in 0.. {
+        let mut nth = 0;
+        loop {
+            nth = self.usual_members(nth, scan, found, leads)?;
             let place = match leads.find(self.owner, nth, scan.rest()) {
                 Some((length, place)) => {
                     scan.advance(length);
@@ -283,12 +308,51 @@ impl PointerTree {
                 }
                 None => match scan.name(nth == 0)? {
                     Some(name) => self.learn(nth, &name, leads)?,
-                    None => break,
+                    None => return Some(()),
                 },
             };
             self.descend(place, scan, found, leads)?;
+            nth += 1;
         }
-        Some(())
+    }
+
+    /// Consumes members from the `nth` on, as long as each has a cached key, [`UsualTargets`], and a number or a string
+    /// without escapes. Returns the index of the next member. In a function of its own, the loop fits into the registers.
+    #[inline(never)]
+    fn usual_members<'t>(
+        &self,
+        mut nth: usize,
+        scan: &mut Scan<'t>,
+        found: &mut Found<'_, 't>,
+        leads: &Leads,
+    ) -> Option<usize> {
+        let (text, first) = scan.cursor();
+        let (bytes, mut at) = (text.as_bytes(), first);
+        while let Some((length, place)) = leads.find(self.owner, nth, &bytes[at..]) {
+            let start = at + length;
+            let is_string = bytes.get(start) == Some(&b'"');
+            let end = match is_string {
+                true => Some(end_of_plain_text(bytes, start + 1)).filter(|end| bytes.get(*end) == Some(&b'"')),
+                false => end_of_number(bytes, start),
+            };
+            let Some(end) = end else { break };
+            let next = end + usize::from(is_string);
+            if let Some(place) = place {
+                let Some(UsualTargets { column, is_position }) = self.children[place].1.usual else { break };
+                if is_position {
+                    found.position = Some(Raw { text: text.get(start..next)?, escaped: false });
+                }
+                if let Some(column) = column {
+                    let value = text.get(start + usize::from(is_string)..end)?;
+                    found.rows.set(column.into(), if is_string { Cell::Text(value) } else { Cell::Number(value) });
+                    found.fields = Fields::Present;
+                }
+            }
+            (at, nth) = (next, nth + 1);
+        }
+        scan.advance(at - first);
+        // Each of these values was copied only once, so the rows cannot have grown by more than the record.
+        (found.rows.weight() <= found.max_weight).then_some(nth)
     }
 
     /// Looks up the JSON key `name` in `children`, and caches the result as the `nth` key of the object.

@@ -7,7 +7,7 @@ use super::scan;
 /// Compares two JSON numbers by value, without rounding.
 pub fn compare(a: &str, b: &str) -> Option<Ordering> {
     // Consecutive positions nearly always have the same number of digits, and then need not be parsed.
-    let is_digits = |text: &str| !text.is_empty() && scan::digits(text.as_bytes()) == text.len();
+    let is_digits = |text: &str| !text.is_empty() && scan::end_of_digits(text.as_bytes(), 0) == text.len();
     if a.len() == b.len() && is_digits(a) && is_digits(b) {
         return Some(a.cmp(b));
     }

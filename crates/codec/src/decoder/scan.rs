@@ -137,6 +137,12 @@ impl<'t> Scan<'t> {
         Some(Some(Name { raw, lead: self.text.get(start..self.at)? }))
     }
 
+    /// Returns the entire text, and the offset of the part that has not been consumed yet.
+    #[inline(always)]
+    pub(super) fn cursor(&self) -> (&'t str, usize) {
+        (self.text, self.at)
+    }
+
     /// Returns the text that has not been consumed yet.
     #[inline(always)]
     pub(super) fn rest(&self) -> &'t [u8] {
@@ -167,7 +173,7 @@ impl<'t> Scan<'t> {
     fn string(&mut self) -> Option<()> {
         self.expect(b'"')?;
         loop {
-            self.at += plain(self.rest());
+            self.at = end_of_plain_text(self.text.as_bytes(), self.at);
             let byte = self.byte()?;
             self.at += 1;
             match byte {
@@ -201,34 +207,8 @@ impl<'t> Scan<'t> {
 
     #[inline(always)]
     fn number(&mut self) -> Option<()> {
-        self.skip(b"-");
-        if self.byte()? == b'0' {
-            self.at += 1
-        } else {
-            self.digits()?
-        }
-        if self.skip(b".") {
-            self.digits()?;
-        }
-        if self.skip(b"eE") {
-            self.skip(b"+-");
-            self.digits()?;
-        }
+        self.at = end_of_number(self.text.as_bytes(), self.at)?;
         Some(())
-    }
-
-    #[inline(always)]
-    fn digits(&mut self) -> Option<()> {
-        let length = digits(self.rest());
-        self.at += length;
-        (length > 0).then_some(())
-    }
-
-    #[inline(always)]
-    fn skip(&mut self, any: &[u8]) -> bool {
-        let there = self.byte().is_some_and(|byte| any.contains(&byte));
-        self.at += usize::from(there);
-        there
     }
 
     #[inline(always)]
@@ -244,43 +224,59 @@ impl<'t> Scan<'t> {
     }
 }
 
-/// Returns the number of bytes before the first quote, backslash or control character. Tests eight bytes at a time,
-/// because most of a feed's bytes pass through here.
+/// Returns the offset after the number that starts at `at`.
 #[inline(always)]
-fn plain(bytes: &[u8]) -> usize {
+pub(super) fn end_of_number(bytes: &[u8], mut at: usize) -> Option<usize> {
+    let after_digits = |at: usize| Some(end_of_digits(bytes, at)).filter(|end| *end > at);
+    at += usize::from(*bytes.get(at)? == b'-');
+    at = if *bytes.get(at)? == b'0' { at + 1 } else { after_digits(at)? };
+    if bytes.get(at) == Some(&b'.') {
+        at = after_digits(at + 1)?;
+    }
+    if matches!(bytes.get(at), Some(b'e' | b'E')) {
+        at = after_digits(at + 1 + usize::from(matches!(bytes.get(at + 1), Some(b'+' | b'-'))))?;
+    }
+    Some(at)
+}
+
+/// Returns the offset of the first quote, backslash or control character from `at` on, or else the length. Tests eight
+/// bytes at a time, because most of a feed's bytes pass through here.
+#[inline(always)]
+pub(super) fn end_of_plain_text(bytes: &[u8], at: usize) -> usize {
     // Finds the first (lowest) byte of `word` that is less than `limit`, and sets that byte's high bit in the result.
     // Later bytes may be marked wrongly, so only the lowest marked byte is reliable.
     let below = |word: u64, limit: u64| word.wrapping_sub(ONES * limit) & !word;
-    let marks = |word: u64| {
-        below(word ^ (ONES * u64::from(b'"')), 1) | below(word ^ (ONES * u64::from(b'\\')), 1) | below(word, 0x20)
-    };
-    bytes_before(bytes, marks, |byte| matches!(byte, b'"' | b'\\' | 0..0x20))
+    // Flipping the second bit turns a quote into 0x20, and a control character into another one.
+    find_byte(bytes, at, |word| below(word ^ (ONES * 2), 0x21) | below(word ^ (ONES * u64::from(b'\\')), 1))
 }
 
-/// Returns the number of leading ASCII digits.
+/// Returns the offset of the first byte from `at` on that is not an ASCII digit, or else the length.
 #[inline(always)]
-pub(super) fn digits(bytes: &[u8]) -> usize {
+pub(super) fn end_of_digits(bytes: &[u8], at: usize) -> usize {
     // The XOR turns digits into 0 to 9. Any other value has its high bit set either before or after the addition.
-    let marks = |word: u64| {
+    find_byte(bytes, at, |word| {
         let values = word ^ (ONES * u64::from(b'0'));
         values | values.wrapping_add(ONES * (0x80 - 10))
-    };
-    bytes_before(bytes, marks, |byte| !byte.is_ascii_digit())
+    })
 }
 
-/// Returns the number of bytes before the first that satisfies `is_end`. `marks` makes the same test on eight bytes at
-/// once. It must set the high bit of the lowest matching byte, and of no byte below it.
+/// Returns the offset of the first matching byte from `at` on, or else the length. `marks` tests eight bytes at once. It
+/// must set the high bit of the lowest matching byte, and of no byte below it. A zero byte must match.
 #[inline(always)]
-fn bytes_before(bytes: &[u8], marks: impl Fn(u64) -> u64, is_end: impl Fn(&u8) -> bool) -> usize {
-    let (words, rest) = bytes.as_chunks::<8>();
-    for (at, word) in words.iter().enumerate() {
-        let found = marks(u64::from_le_bytes(*word)) & (ONES << 7);
-        if found != 0 {
-            return at * 8 + found.trailing_zeros() as usize / 8;
+fn find_byte(bytes: &[u8], mut at: usize, marks: impl Fn(u64) -> u64) -> usize {
+    let offset = |word: u64| (marks(word) & (ONES << 7)).trailing_zeros() as usize / 8;
+    let Some(last) = bytes.last_chunk::<8>() else {
+        return at + offset(bytes[at..].iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+    };
+    let last_at = bytes.len() - 8;
+    while at <= last_at {
+        let word = u64::from_le_bytes(bytes[at..at + 8].try_into().expect("the slice has eight bytes"));
+        if marks(word) & (ONES << 7) != 0 {
+            return at + offset(word);
         }
+        at += 8;
     }
-    let end = rest.iter().position(is_end);
-    words.len() * 8 + end.unwrap_or(rest.len())
+    at + offset(u64::from_le_bytes(*last).unbounded_shr(8 * (at - last_at) as u32))
 }
 
 /// Returns the contents of a JSON string. Borrows them if the string has no escapes.
@@ -328,11 +324,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scanning_for_digits_stops_at_the_first_non_digit_byte() {
-        for (at, byte) in (0..20).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
-            let mut bytes = *b"90817263549081726354";
-            bytes[at] = byte;
-            assert_eq!(digits(&bytes), if byte.is_ascii_digit() { 20 } else { at }, "{byte} at {at}");
+    fn a_search_finds_each_byte_at_each_offset() {
+        for (length, byte) in [1, 7, 8, 9, 20].into_iter().flat_map(|it| (0..=u8::MAX).map(move |byte| (it, byte))) {
+            for (from, at) in (0..=length).flat_map(|from| (0..length).map(move |at| (from, at))) {
+                let mut bytes = b"90817263549081726354"[..length].to_vec();
+                bytes[at] = byte;
+                let end = |is_match: bool| if is_match && at >= from { at } else { length };
+                let found = (end_of_digits(&bytes, from), end_of_plain_text(&bytes, from));
+                let expected = (end(!byte.is_ascii_digit()), end(matches!(byte, b'"' | b'\\' | ..0x20)));
+                assert_eq!(found, expected, "{bytes:?} from {from}");
+            }
         }
     }
 }
