@@ -104,7 +104,7 @@ enum CellKind {
 impl StoredCell {
     const ABSENT: StoredCell = StoredCell { kind: CellKind::Absent, start: 0, length: 0 };
 
-    #[inline]
+    #[inline(always)]
     fn in_text(self, text: &str) -> Cell<'_> {
         let value = &text[self.start..self.start + self.length as usize];
         match self.kind {
@@ -346,6 +346,7 @@ impl Rows {
 
 impl<'a> Row<'a> {
     /// Returns the cell in the given column.
+    #[inline(always)]
     pub fn cell(self, column: usize) -> Cell<'a> {
         self.cells[column].in_text(self.text)
     }

@@ -19,7 +19,7 @@ pub fn timestamp(text: &str, zoned: bool) -> Option<i64> {
     let Some((day, rest)) = text.split_at_checked(10) else { return parse_infinity(text, i64::MIN, i64::MAX) };
     let days = i64::from(date(day)?);
     let (time, offset) = match rest.strip_prefix(['T', 't', ' ']) {
-        Some(rest) => time_and_offset(rest.trim_start())?,
+        Some(rest) => time_and_offset(rest)?,
         None if rest.is_empty() => (0, 0),
         None => return None,
     };
@@ -80,20 +80,26 @@ pub fn may_be_timestamp(text: &str) -> bool {
 pub fn date(text: &str) -> Option<i32> {
     if text.len() > 10 {
         let (day, rest) = text.split_at_checked(10)?;
-        time_and_offset(rest.strip_prefix(['T', 't', ' '])?.trim_start())?;
+        time_and_offset(rest.strip_prefix(['T', 't', ' '])?)?;
         return date(day);
     }
-    let bytes = text.as_bytes();
-    if bytes.len() != 10 || bytes[4] != b'-' || bytes[7] != b'-' {
+    let &[y, yy, yyy, yyyy, b'-', m, mm, b'-', d, dd] = text.as_bytes() else {
         return parse_infinity(text, i32::MIN, i32::MAX);
-    }
-    let (year, month, day) = (digits(&text[..4])?, digits(&text[5..7])?, digits(&text[8..])?);
+    };
+    let (year, month, day) = (pair(y, yy)? * 100 + pair(yyy, yyyy)?, pair(m, mm)?, pair(d, dd)?);
     let date = Date::from_calendar_date(year as i32, Month::try_from(month as u8).ok()?, day as u8).ok()?;
     (year >= 1).then(|| date.to_julian_day() - EPOCH_JULIAN_DAY)
 }
 
 fn digits(text: &str) -> Option<i64> {
     number(text.as_bytes())
+}
+
+/// Reads a number of two digits.
+#[inline(always)]
+fn pair(tens: u8, ones: u8) -> Option<i64> {
+    let (tens, ones) = (tens.wrapping_sub(b'0'), ones.wrapping_sub(b'0'));
+    (tens < 10 && ones < 10).then(|| i64::from(tens) * 10 + i64::from(ones))
 }
 
 #[inline(always)]
@@ -104,15 +110,16 @@ fn number(digits: &[u8]) -> Option<i64> {
 
 /// Parses `hh:mm[:ss[.f]]`, optionally followed by `Z`, `+hh`, `+hhmm` or `+hh:mm`. Returns the time of day and the
 /// offset, both in microseconds.
+#[inline]
 fn time_and_offset(text: &str) -> Option<(i64, i64)> {
-    usual_utc_time(text).map(|time| (time, 0)).or_else(|| any_time_and_offset(text))
+    usual_utc_time(text).map(|time| (time, 0)).or_else(|| any_time_and_offset(text.trim_start()))
 }
 
 /// Parses the form that most feeds use: `hh:mm:ssZ`, with up to six decimal places. Returns `None` for any other form.
 fn usual_utc_time(text: &str) -> Option<i64> {
     const SCALES: [i64; 7] = [1_000_000, 100_000, 10_000, 1_000, 100, 10, 1];
     let &[h, hh, b':', m, mm, b':', s, ss, ref rest @ .., b'Z'] = text.as_bytes() else { return None };
-    let (hours, minutes, seconds) = (number(&[h, hh])?, number(&[m, mm])?, number(&[s, ss])?);
+    let (hours, minutes, seconds) = (pair(h, hh)?, pair(m, mm)?, pair(s, ss)?);
     let micros = match rest {
         [] => 0,
         [b'.', fraction @ ..] => SCALES.get(fraction.len())? * number(fraction)?,
@@ -121,6 +128,7 @@ fn usual_utc_time(text: &str) -> Option<i64> {
     (hours < 24 && minutes < 60 && seconds < 60).then_some(((hours * 60 + minutes) * 60 + seconds) * 1_000_000 + micros)
 }
 
+#[inline(never)]
 fn any_time_and_offset(text: &str) -> Option<(i64, i64)> {
     let end = text.bytes().position(|b| matches!(b, b'Z' | b'z' | b'+' | b'-' | b' ')).unwrap_or(text.len());
     let (time, offset) = text.split_at(end);

@@ -47,6 +47,7 @@ pub(crate) fn shown(cell: Cell<'_>) -> String {
 }
 
 /// Returns the text that a column of a string type stores for the cell.
+#[inline]
 pub(crate) fn text(cell: Cell<'_>) -> &str {
     match cell {
         Cell::Text(text) | Cell::Number(text) | Cell::Json(text) => text,
@@ -56,15 +57,26 @@ pub(crate) fn text(cell: Cell<'_>) -> &str {
     }
 }
 
+/// Like [`str::trim`], but quicker for text that needs no trimming.
+#[inline(always)]
+fn trim(text: &str) -> &str {
+    match text.as_bytes() {
+        [b'!'..=b'~', .., b'!'..=b'~'] => text,
+        _ => text.trim(),
+    }
+}
+
+#[inline]
 pub(crate) fn trimmed_text(cell: Cell<'_>) -> Option<&str> {
-    if let Cell::Text(text) = cell { Some(text.trim()) } else { None }
+    if let Cell::Text(text) = cell { Some(trim(text)) } else { None }
 }
 
 /// Returns the cell's text if it could be a number.
+#[inline]
 pub(crate) fn digits(cell: Cell<'_>) -> Option<&str> {
     match cell {
         Cell::Number(text) => Some(text),
-        Cell::Text(text) => Some(text.trim()),
+        Cell::Text(text) => Some(trim(text)),
         Cell::Null | Cell::Bool(_) | Cell::Json(_) => None,
     }
 }

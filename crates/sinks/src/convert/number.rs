@@ -90,10 +90,15 @@ impl PartialOrd for ExactNumber<'_> {
 }
 
 /// Reads a 64-bit integer, which may be written as `3.0` or `1e3`.
-#[inline]
+#[inline(always)]
 pub(crate) fn whole(cell: Cell<'_>) -> Option<i64> {
     let text = digits(cell)?;
-    text.parse().ok().or_else(|| ExactNumber::parse(text)?.scaled(0)?.try_into().ok())
+    text.parse().ok().or_else(|| whole_in_other_notation(text))
+}
+
+#[inline(never)]
+fn whole_in_other_notation(text: &str) -> Option<i64> {
+    ExactNumber::parse(text)?.scaled(0)?.try_into().ok()
 }
 
 /// Reads an integer from `min` to `max`, which may be written as `3.0` or `1e3`.

@@ -14,76 +14,99 @@ pub(super) const HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 /// The trailer of a binary COPY stream.
 pub(super) const TRAILER: &[u8] = &[0xff, 0xff];
 
-/// Appends one row in binary format. On failure, leaves `out` unchanged and returns the column's index and the error.
+/// Appends one row in binary format. `cell` returns the value of a column. On failure, leaves `out` unchanged and returns
+/// the column's index and the error.
+#[inline]
 pub(super) fn binary_row<'a>(
-    row: impl ExactSizeIterator<Item = Cell<'a>>,
+    cell: impl Fn(usize) -> Cell<'a>,
     kinds: &[Kind],
     out: &mut Vec<u8>,
 ) -> Result<(), (usize, String)> {
     let start = out.len();
-    out.extend_from_slice(&(row.len() as i16).to_be_bytes());
-    for (i, (cell, kind)) in row.zip(kinds).enumerate() {
-        if let Err(error) = binary_cell(cell, *kind, out) {
+    out.extend_from_slice(&(kinds.len() as i16).to_be_bytes());
+    for (column, kind) in kinds.iter().enumerate() {
+        if push_cell(cell(column), *kind, out).is_none() {
             out.truncate(start);
-            return Err((i, error));
+            return Err((column, cell_error(cell(column), *kind)));
         }
     }
     Ok(())
 }
 
-pub(super) fn binary_cell(cell: Cell<'_>, kind: Kind, out: &mut Vec<u8>) -> Result<(), String> {
-    let at = out.len();
-    out.extend_from_slice(&(-1_i32).to_be_bytes());
-    if cell == Cell::Null {
-        return Ok(());
+/// Checks that a cell fits its column.
+pub(super) fn check_cell(cell: Cell<'_>, kind: Kind) -> Result<(), String> {
+    push_cell(cell, kind, &mut Vec::new()).ok_or_else(|| cell_error(cell, kind))
+}
+
+/// Appends a cell with its length. Returns `None` if the cell does not fit its column, and may then have appended a part.
+#[inline(always)]
+fn push_cell(cell: Cell<'_>, kind: Kind, out: &mut Vec<u8>) -> Option<()> {
+    if matches!(cell, Cell::Null) {
+        out.extend_from_slice(&(-1_i32).to_be_bytes());
+        return Some(());
     }
-    let fits = match kind {
-        Kind::Bool => boolean(cell).map(|b| out.push(b.into())),
-        Kind::Int2 => whole(cell).and_then(|i| i16::try_from(i).ok()).map(|i| out.extend_from_slice(&i.to_be_bytes())),
-        Kind::Int4 => whole(cell).and_then(|i| i32::try_from(i).ok()).map(|i| out.extend_from_slice(&i.to_be_bytes())),
-        Kind::Int8 => whole(cell).map(|i| out.extend_from_slice(&i.to_be_bytes())),
-        Kind::Float4 => float(cell).and_then(single).map(|f| out.extend_from_slice(&f.to_be_bytes())),
-        Kind::Float8 => float(cell).map(|f| out.extend_from_slice(&f.to_be_bytes())),
-        Kind::Numeric => digits(cell).and_then(|text| numeric(text, out)),
-        Kind::Text { max } => return text(cell, max, out).map(|()| write_length(out, at)),
-        Kind::Json => {
-            out.extend_from_slice(json(cell).as_bytes());
-            Some(())
+    match kind {
+        Kind::Bool => push_value(&[boolean(cell)?.into()], out),
+        Kind::Int2 => push_value(&i16::try_from(whole(cell)?).ok()?.to_be_bytes(), out),
+        Kind::Int4 => push_value(&i32::try_from(whole(cell)?).ok()?.to_be_bytes(), out),
+        Kind::Int8 => push_value(&whole(cell)?.to_be_bytes(), out),
+        Kind::Float4 => push_value(&single(float(cell)?)?.to_be_bytes(), out),
+        Kind::Float8 => push_value(&float(cell)?.to_be_bytes(), out),
+        Kind::Numeric => {
+            let at = out.len();
+            out.extend_from_slice(&[0; 4]);
+            numeric(digits(cell)?, out)?;
+            let length = (out.len() - at - 4) as i32;
+            out[at..at + 4].copy_from_slice(&length.to_be_bytes());
         }
+        Kind::Text { max } => {
+            let text = convert::text(cell);
+            (!has_nul(text) && max.is_none_or(|max| fits_length(text, max))).then_some(())?;
+            push_value(text.as_bytes(), out);
+        }
+        Kind::Json => push_value(json(cell).as_bytes(), out),
         Kind::Jsonb => {
             // The binary `jsonb` format starts with its version number.
+            let json = json(cell);
+            out.extend_from_slice(&(json.len() as i32 + 1).to_be_bytes());
             out.push(1);
-            out.extend_from_slice(json(cell).as_bytes());
-            Some(())
+            out.extend_from_slice(json.as_bytes());
         }
-        Kind::Timestamp | Kind::TimestampTz => trimmed_text(cell)
-            .and_then(|t| timestamp(t, kind == Kind::TimestampTz))
-            .map(|t| out.extend_from_slice(&t.to_be_bytes())),
-        Kind::Date => trimmed_text(cell).and_then(date).map(|d| out.extend_from_slice(&d.to_be_bytes())),
-        Kind::Uuid => trimmed_text(cell).and_then(uuid).map(|u| out.extend_from_slice(&u.to_be_bytes())),
-    };
-    fits.map(|()| write_length(out, at)).ok_or_else(|| is_not(cell, &kind.expected()))
+        Kind::Timestamp | Kind::TimestampTz => {
+            push_value(&timestamp(trimmed_text(cell)?, matches!(kind, Kind::TimestampTz))?.to_be_bytes(), out);
+        }
+        Kind::Date => push_value(&date(trimmed_text(cell)?)?.to_be_bytes(), out),
+        Kind::Uuid => push_value(&uuid(trimmed_text(cell)?)?.to_be_bytes(), out),
+    }
+    Some(())
 }
 
-/// Fills in the length prefix of the cell that starts at `at`.
-fn write_length(out: &mut [u8], at: usize) {
-    let length = (out.len() - at - 4) as i32;
-    out[at..at + 4].copy_from_slice(&length.to_be_bytes());
+#[inline(always)]
+fn push_value(value: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&(value.len() as i32).to_be_bytes());
+    out.extend_from_slice(value);
 }
 
-fn text(cell: Cell<'_>, max: Option<usize>, out: &mut Vec<u8>) -> Result<(), String> {
-    let at = out.len();
-    out.extend_from_slice(convert::text(cell).as_bytes());
-    if memchr::memchr(0, &out[at..]).is_some() {
-        return Err(format!("{} contains a NUL character, which PostgreSQL cannot store in text", shown(cell)));
+#[inline(always)]
+fn has_nul(text: &str) -> bool {
+    // The library's search takes longer to start than a short text takes to check.
+    if text.len() < 12 { text.bytes().any(|byte| byte == 0) } else { memchr::memchr(0, text.as_bytes()).is_some() }
+}
+
+/// True if the text has at most `max` characters before its trailing spaces. Every character takes at least one byte.
+fn fits_length(text: &str, max: usize) -> bool {
+    text.len() <= max || text.trim_end_matches(' ').chars().count() <= max
+}
+
+#[cold]
+fn cell_error(cell: Cell<'_>, kind: Kind) -> String {
+    match kind {
+        Kind::Text { .. } if has_nul(convert::text(cell)) => {
+            format!("{} contains a NUL character, which PostgreSQL cannot store in text", shown(cell))
+        }
+        Kind::Text { max: Some(max) } => format!("{} is longer than {max} characters", shown(cell)),
+        _ => is_not(cell, &kind.expected()),
     }
-    let longest = max.unwrap_or(usize::MAX);
-    // Counting characters is needed only if the string has more bytes than the limit, because every character takes at
-    // least one byte.
-    if out.len() - at > longest && String::from_utf8_lossy(&out[at..]).trim_end_matches(' ').chars().count() > longest {
-        return Err(format!("{} is longer than {longest} characters", shown(cell)));
-    }
-    Ok(())
 }
 
 pub(super) fn uuid(text: &str) -> Option<u128> {
@@ -100,7 +123,7 @@ mod tests {
 
     fn cell(cell: Cell<'_>, kind: Kind) -> Result<Vec<u8>, String> {
         let mut out = Vec::new();
-        binary_cell(cell, kind, &mut out).map(|()| out)
+        binary_row(|_| cell, &[kind], &mut out).map(|()| out.split_off(2)).map_err(|(_, error)| error)
     }
 
     fn text(t: &str) -> Cell<'_> {
@@ -152,7 +175,7 @@ mod tests {
     fn a_row_that_fails_to_encode_leaves_no_bytes_in_the_buffer() {
         let mut out = vec![9];
         let row = [Cell::Number("1"), text("x")];
-        assert_eq!(binary_row(row.into_iter(), &[Kind::Int8, Kind::Int8], &mut out).unwrap_err().0, 1);
+        assert_eq!(binary_row(|column| row[column], &[Kind::Int8, Kind::Int8], &mut out).unwrap_err().0, 1);
         assert_eq!(out, [9]);
     }
 

@@ -178,7 +178,9 @@ impl Encoding {
                 continue;
             }
             let fits = match &layout.method {
-                LoadMethod::Binary(kinds) => encode::binary_row(cells(), kinds, bytes),
+                LoadMethod::Binary(kinds) => {
+                    encode::binary_row(|column| fitted_cell(layout, given, column), kinds, bytes)
+                }
                 LoadMethod::Text | LoadMethod::Insert(_) | LoadMethod::Latest { .. } => {
                     text::text_row(cells(), &layout.takes, bytes)
                 }
@@ -215,10 +217,13 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
 
 /// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
 fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item = Cell<'r>> {
-    let Layout { empty_as_null, takes, .. } = layout;
-    row.iter().enumerate().map(move |(column, cell)| {
-        if *empty_as_null && convert::is_null(cell, !takes[column].is_text()) { Cell::Null } else { cell }
-    })
+    (0..row.iter().len()).map(move |column| fitted_cell(layout, row, column))
+}
+
+#[inline(always)]
+fn fitted_cell<'r>(Layout { empty_as_null, takes, .. }: &Layout, row: Row<'r>, column: usize) -> Cell<'r> {
+    let cell = row.cell(column);
+    if *empty_as_null && convert::is_null(cell, !takes[column].is_text()) { Cell::Null } else { cell }
 }
 
 impl OwnLoad for EncodedRows {

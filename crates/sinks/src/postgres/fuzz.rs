@@ -15,7 +15,7 @@ use super::{
 pub fn binary_row(row: &[Cell<'_>], types: &[(u32, i32)]) -> Option<Result<Vec<u8>, (usize, String)>> {
     let kinds: Vec<Kind> = types.iter().map(|(oid, modifier)| Kind::of(*oid, *modifier, "")).collect::<Option<_>>()?;
     let mut out = Vec::new();
-    Some(encode::binary_row(row.iter().copied(), &kinds, &mut out).map(|()| out))
+    Some(encode::binary_row(|column| row[column], &kinds, &mut out).map(|()| out))
 }
 
 /// Encodes a row in COPY's text format for columns of these types. Values of unknown types are left for the server to

@@ -35,41 +35,46 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
         [0, 0, sign, 0].iter().for_each(|part| out.extend_from_slice(&part.to_be_bytes()));
         return Some(());
     }
-    let (mantissa, power) = match size.bytes().position(|b| matches!(b, b'e' | b'E')) {
-        Some(at) => (&size[..at], size[at + 1..].parse::<i32>().ok()?),
-        None => (size, 0),
+    let (whole, rest) = split_digits(size.as_bytes());
+    let (fraction, rest) = rest.strip_prefix(b".").map_or((&[][..], rest), split_digits);
+    let mantissa_length = size.len() - rest.len();
+    let power = match rest {
+        [] => 0,
+        [b'e' | b'E', ..] => size[mantissa_length + 1..].parse::<i32>().ok()?,
+        _ => return None,
     };
-    let point = mantissa.bytes().position(|b| b == b'.');
-    let (whole, fraction) = point.map_or((mantissa, ""), |at| (&mantissa[..at], &mantissa[at + 1..]));
     // `first` is the power of ten of the first digit. Digits are encoded in groups of four, and the first group is
     // padded with leading zeros.
     let first = i32::try_from(whole.len()).ok()?.checked_add(power)?.checked_sub(1)?;
     let scale = i32::try_from(fraction.len()).ok()?.checked_sub(power)?.max(0);
     let weight = i16::try_from(first.div_euclid(4)).ok()?;
-    if mantissa.len() > MAX_NUMERIC_DIGITS || scale > MAX_NUMERIC_SCALE || mantissa == "." {
+    if mantissa_length > MAX_NUMERIC_DIGITS || scale > MAX_NUMERIC_SCALE || whole.len() + fraction.len() == 0 {
         return None;
     }
-    let at = out.len();
-    out.extend_from_slice(&[0; 8]);
     let (mut group, mut left) = (0_i16, first.rem_euclid(4) + 1);
-    for digit in whole.bytes().chain(fraction.bytes()) {
-        if !digit.is_ascii_digit() {
-            return None;
+    let groups = (4 - left as usize + whole.len() + fraction.len()).div_ceil(4) as i16;
+    let sign: i16 = if negative { 0x4000 } else { 0 };
+    let head = [groups.to_be_bytes(), weight.to_be_bytes(), sign.to_be_bytes(), (scale as i16).to_be_bytes()];
+    out.extend_from_slice(head.as_flattened());
+    for digit in size[..mantissa_length].bytes() {
+        if digit != b'.' {
+            (group, left) = (group * 10 + i16::from(digit - b'0'), left - 1);
         }
-        group = group * 10 + i16::from(digit - b'0');
-        left -= 1;
         if left == 0 {
             out.extend_from_slice(&group.to_be_bytes());
             (group, left) = (0, 4);
         }
     }
     if left < 4 {
-        out.extend_from_slice(&(group * 10_i16.pow(left as u32)).to_be_bytes());
+        out.extend_from_slice(&(group * [1, 10, 100, 1000][left as usize]).to_be_bytes());
     }
-    let groups = ((out.len() - at - 8) / 2) as i16;
-    let head = [groups, weight, if negative { 0x4000 } else { 0 }, scale as i16];
-    head.iter().zip(out[at..].chunks_exact_mut(2)).for_each(|(part, place)| place.copy_from_slice(&part.to_be_bytes()));
     Some(())
+}
+
+/// Returns the leading ASCII digits, and the rest.
+#[inline(always)]
+fn split_digits(bytes: &[u8]) -> (&[u8], &[u8]) {
+    bytes.split_at(bytes.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(bytes.len()))
 }
 
 /// Maximum total number of digits in a `numeric`. PostgreSQL allows far more, but no feed sends numbers this long.

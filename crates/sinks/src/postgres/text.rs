@@ -16,7 +16,7 @@ use tenure_codec::{
 };
 
 use super::{
-    encode::{binary_cell, uuid},
+    encode::{check_cell, uuid},
     kind::{ColumnKind, Kind},
     timestamp::{self, format_timestamp, timestamp},
 };
@@ -117,7 +117,7 @@ fn plain(cell: Cell<'_>) -> Cow<'_, str> {
 }
 
 fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
-    if let Err(error) = binary_cell(cell, kind, &mut Vec::new()) {
+    if let Err(error) = check_cell(cell, kind) {
         return if needs_server_parsing(cell, kind) { with_dates(cell) } else { Err(error) };
     }
     // The value has been validated, so none of these conversions fails.
