@@ -14,6 +14,8 @@ pub(crate) enum FeedEntry<'a> {
     /// The following frames arrived at this time, in microseconds since 1970.
     Arrival(i64),
     Frame(Frame<'a>),
+    /// Frames without a defect, each of which ends with a line break. Only a journal has these entries.
+    Lines(&'a [u8]),
     /// A position that arrived without a record.
     Position(&'a [u8]),
     /// See [`End::PollStart`](crate::source::End::PollStart). No backlog has these entries.
@@ -132,6 +134,18 @@ impl EntryQueue {
         FeedEntry::decode(self.as_bytes())
     }
 
+    /// Iterates over the leading entries that are frames of valid UTF-8 without a defect, with their encoded lengths.
+    pub(crate) fn texts(&self) -> impl Iterator<Item = (&str, usize)> {
+        let mut encoded = self.as_bytes();
+        std::iter::from_fn(move || {
+            let ((0, _, bytes), rest) = postcard::take_from_bytes::<(u8, u64, &[u8])>(encoded).ok()? else {
+                return None;
+            };
+            let length = std::mem::replace(&mut encoded, rest).len() - rest.len();
+            Some((std::str::from_utf8(bytes).ok()?, length))
+        })
+    }
+
     /// Removes `length` bytes. An empty queue holds no memory.
     pub(crate) fn consume(&mut self, length: usize) {
         self.read += length;
@@ -153,8 +167,32 @@ impl<'a> FeedEntry<'a> {
         std::iter::from_fn(move || FeedEntry::decode(encoded).inspect(|(_, length)| encoded = &encoded[*length..]))
     }
 
+    /// Passes each frame of [`FeedEntry::Lines`] to `take`, or else the entry itself.
+    pub(crate) fn expand(self, mut take: impl FnMut(FeedEntry<'a>)) {
+        let FeedEntry::Lines(lines) = self else { return take(self) };
+        for line in lines.split_inclusive(|byte| *byte == b'\n') {
+            take(FeedEntry::Frame(Frame { bytes: line.trim_ascii_end().into(), defect: None }));
+        }
+    }
+
     /// Appends the entry to `out`. The encoding is part of the spool's format.
+    #[inline]
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            // Most entries are such frames, whose length is a number of one or two bytes.
+            FeedEntry::Frame(Frame { bytes, defect: None }) if bytes.len() < 1 << 14 => {
+                out.reserve(4 + bytes.len());
+                match bytes.len() {
+                    length @ ..0x80 => out.extend_from_slice(&[0, 0, length as u8]),
+                    length => out.extend_from_slice(&[0, 0, length as u8 | 0x80, (length >> 7) as u8]),
+                }
+                out.extend_from_slice(bytes);
+            }
+            _ => self.encode_any(out),
+        }
+    }
+
+    fn encode_any(&self, out: &mut Vec<u8>) {
         let joined;
         let (tag, number, bytes): (u8, u64, &[u8]) = match self {
             FeedEntry::Frame(Frame { bytes, defect }) => match defect {
@@ -177,6 +215,7 @@ impl<'a> FeedEntry<'a> {
             FeedEntry::Header(text) => (12, 0, text.as_bytes()),
             FeedEntry::Broker(bytes) => (16, 0, bytes),
             FeedEntry::PollStart(link) => (17, 0, link),
+            FeedEntry::Lines(lines) => (18, 0, lines),
         };
         let mut head = [0; 21];
         let head = postcard::to_slice(&(tag, number, bytes.len()), &mut head).expect("a number has at most 10 bytes");
@@ -209,8 +248,26 @@ impl<'a> FeedEntry<'a> {
             12 => FeedEntry::Header(std::str::from_utf8(bytes).ok()?),
             16 => FeedEntry::Broker(bytes),
             17 => FeedEntry::PollStart(bytes),
+            18 => FeedEntry::Lines(bytes),
             _ => return None,
         };
         Some((entry, encoded.len() - rest.len()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_of_any_length_has_the_encoding_of_the_spool() {
+        for length in [0, 127, 128, 300, 16_383, 16_384] {
+            let (text, mut queue) = ("x".repeat(length), EntryQueue::default());
+            queue.push(&FeedEntry::Frame(Frame { bytes: text.as_bytes().into(), defect: None }));
+            let expected = postcard::to_extend(&(0_u8, 0_u64, text.as_bytes()), Vec::new()).unwrap();
+            assert_eq!(queue.as_bytes(), expected);
+            queue.push(&FeedEntry::Position(b"7"));
+            assert_eq!(Vec::from_iter(queue.texts()), [(&*text, expected.len())]);
+        }
     }
 }

@@ -45,9 +45,15 @@ impl Charset {
     pub fn decode(self, bytes: &[u8]) -> Result<Cow<'_, str>, String> {
         // The library validates UTF-8 faster than `str::from_utf8`, but does not say where an error is.
         match UTF_8.decode_without_bom_handling_and_without_replacement(bytes) {
-            Some(text) if self.own.is_none_or(Encoding::is_single_byte) => Ok(text),
+            Some(text) if self.prefers_utf8() => Ok(text),
             _ => self.decode_legacy(bytes),
         }
+    }
+
+    /// True if bytes that are valid UTF-8 are read as UTF-8.
+    #[inline]
+    pub(super) fn prefers_utf8(self) -> bool {
+        self.own.is_none_or(Encoding::is_single_byte)
     }
 
     /// Returns bytes that [`Charset::decode`] reads as `text`.

@@ -94,6 +94,7 @@ impl History {
         self.current.find(print, self.in_message).max(self.previous.find(print, 0))
     }
 
+    #[inline]
     pub(super) fn add(&mut self, print: Fingerprint, was_known: bool) {
         self.current.unknown += usize::from(!was_known);
         self.current.unindexed.push(print);
@@ -111,12 +112,17 @@ impl History {
         self.in_message = 0;
     }
 
-    /// Starts a new generation (set) of fingerprints if needed, and returns true if it did. That happens when the
-    /// current generation is full, or has received at least `size` previously unseen fingerprints. `highest` is the
-    /// highest position of any record kept so far. Must not be called in the middle of a message.
-    pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
+    /// True if the current generation has no more room, or has received at least `size` previously unseen fingerprints.
+    #[inline]
+    pub(super) fn is_full(&self, size: usize) -> bool {
         let Generation { unindexed, indexed, unknown, .. } = &self.current;
-        let is_due = *unknown >= size || unindexed.len() + indexed.len() >= MAX_BODY_HISTORY;
+        *unknown >= size || unindexed.len() + indexed.len() >= MAX_BODY_HISTORY
+    }
+
+    /// Starts a new generation (set) of fingerprints if the current one is full, and returns true if it did. `highest`
+    /// is the highest position of any record kept so far. Must not be called in the middle of a message.
+    pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
+        let is_due = self.is_full(size);
         if is_due {
             // Reuse the memory of the generation that is dropped, unless it has grown for a large message.
             let mut unindexed = std::mem::take(&mut self.previous.unindexed);

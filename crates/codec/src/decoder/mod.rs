@@ -62,6 +62,9 @@ mod router;
 #[cfg(test)]
 mod routing_tests;
 mod row;
+mod run;
+#[cfg(test)]
+mod run_tests;
 mod scan;
 mod selected_range;
 mod splitter;
@@ -78,7 +81,7 @@ pub use charset::Charset;
 pub use column_arrival::Arrival;
 pub use condition::ConditionMatcher;
 pub use frames::FrameDecoder;
-pub use framing::FrameScanner;
+pub use framing::{FrameScanner, PlainLines};
 pub use merge::{ConnectionMerge, MergeState};
 pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};
 pub use novelty::{FrameEvidence, ReplayProof};
@@ -89,6 +92,7 @@ pub use redaction::FieldRedactor;
 pub use repeats::Repeats;
 pub use replay::{Replayer, loss_record};
 pub use resumption::ConnectionContext;
+pub use run::{BatchLimit, DecodedRun, MIN_RUN_BYTES};
 pub use selected_range::SelectedRange;
 pub use splitter::{Frame, FrameDefect, FrameSplitter};
 

@@ -178,6 +178,15 @@ impl RepeatClassifier {
         if self.writes_doubtful { Novelty::New { is_late } } else { Novelty::Doubtful(doubt) }
     }
 
+    /// True if a record is certain to be new if its position is higher than all earlier ones.
+    pub(super) fn is_steady(&self) -> bool {
+        self.merge.is_none()
+            && self.contested_from.is_none()
+            && !self.evidence.is_contested
+            && !self.needs_search()
+            && self.order.as_ref().is_none_or(|order| order.is_steady())
+    }
+
     /// See [`FrameDecoder::needs_search`].
     #[inline]
     pub(super) fn needs_search(&self) -> bool {

@@ -105,6 +105,15 @@ impl Plan {
         prefix.strip_prefix(message).map(str::trim_start)
     }
 
+    /// True if each frame that is valid UTF-8 is one JSON record, which has no other records within it.
+    pub(super) fn has_plain_records(&self) -> bool {
+        self.is_json
+            && self.prefix.is_none()
+            && self.each.is_none()
+            && self.branches.is_empty()
+            && self.charset.prefers_utf8()
+    }
+
     /// True if a record of the codec's `each` cannot be decoded without the text around it.
     pub(super) fn needs_enclosing_text(&self) -> bool {
         self.each.as_ref().is_some_and(|each| each.uses_message() || !self.branches.is_empty())

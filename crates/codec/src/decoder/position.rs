@@ -46,13 +46,18 @@ impl Mark<'_> {
 
     /// Compares this position with a stored one. Returns `None` if they are of different kinds.
     pub fn compare(&self, last: &Position) -> Option<Ordering> {
+        self.compare_text(&last.0)
+    }
+
+    #[inline]
+    pub(super) fn compare_text(&self, last: &str) -> Option<Ordering> {
         match self.kind {
-            PositionKind::Text => Some(text_order::compare(&self.text, &last.0)),
-            PositionKind::Number => compare(&self.text, &last.0),
-            PositionKind::Field => text_order::compare_fields(&self.text, &last.0),
+            PositionKind::Text => Some(text_order::compare(&self.text, last)),
+            PositionKind::Number => compare(&self.text, last),
+            PositionKind::Field => text_order::compare_fields(&self.text, last),
             PositionKind::Pair | PositionKind::FieldPair => {
                 let has_fields = self.kind == PositionKind::FieldPair;
-                let ([session, number], [last_session, last_number]) = (pair(&self.text)?, pair(&last.0)?);
+                let ([session, number], [last_session, last_number]) = (pair(&self.text)?, pair(last)?);
                 match order(session, last_session, has_fields) {
                     Some(Ordering::Equal) => order(number, last_number, has_fields),
                     other => other,

@@ -37,6 +37,12 @@ const MAX_MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
 const ROW_BYTES_PER_BYTE: usize = 3;
 const NO_LATER_STEP: &str = "the message has no records, because no element has the field of a later `each` step";
 
+/// Returns the memory limit for the rows of a message.
+#[inline]
+pub(super) fn max_message_row_bytes(text: &str) -> usize {
+    MAX_MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len()
+}
+
 /// What the positions of a flow's earlier records say about the next one.
 #[derive(Debug)]
 pub(super) struct SeenPositions {
@@ -68,9 +74,11 @@ pub(super) struct Records {
     /// kept.
     is_ingest: bool,
     /// Whether the sink is a database, which can reject a row.
-    keeps_originals: bool,
+    pub(super) keeps_originals: bool,
     /// Whether the sink needs to know where each message ends, because it can store a position within a batch.
-    notes_message_ends: bool,
+    pub(super) notes_message_ends: bool,
+    /// The number of messages to decode before another [run](super::run) is tried.
+    pub(super) run_backoff: u8,
 }
 
 /// The state of a flow whose messages contain several records.
@@ -151,13 +159,15 @@ impl Records {
             keeps_originals: spec.sink.database().is_some(),
             notes_message_ends: matches!(spec.sink, Sink::Serve(_))
                 || matches!(&spec.sink, Sink::Http(http) if http.sends_single_records()),
+            run_backoff: 0,
         }
     }
 
     /// Decodes one line or message into the batch.
     pub(super) fn message(&mut self, text: &str, batch: &mut Batch) -> Decoded {
         let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
-        let limit = MAX_MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len();
+        let limit = max_message_row_bytes(text);
+        self.run_backoff = self.run_backoff.saturating_sub(1);
         let max_weight = batch.rows.weight() + limit;
         let expanded = self.rows.plan.each.as_ref().map(|each| each.expand(text));
         let json = expanded.as_deref().unwrap_or(text);
@@ -233,12 +243,20 @@ impl Records {
             batch.end_message(decoded.has_moved);
         }
         decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && expects_position;
+        self.observe(text, last_mark.is_some(), decoded.rows + decoded.repeated > 0);
+        decoded
+    }
+
+    /// Passes a decoded message to the observer. `has_records` is true if it had a new or a repeated record.
+    pub(super) fn observe(&mut self, text: &str, has_position: bool, has_records: bool) {
         // Count the message as good only if at least one column reads a field of the record. Without such a column,
         // every line becomes a row, even an error message from the upstream. A stored row then proves nothing.
-        let is_good =
-            decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none() && self.rows.has_fields();
-        self.observer.message(text.as_bytes(), last_mark.is_some(), is_good);
-        decoded
+        let is_good = has_records && self.observer.symptom().is_none() && self.rows.has_fields();
+        self.observer.message(text.as_bytes(), has_position, is_good);
+    }
+
+    pub(super) fn note_latest(&mut self, mark: &Mark<'_>) {
+        self.positions.iter_mut().flat_map(|seen| &mut seen.latest).for_each(|latest| latest.set(&mark.text));
     }
 
     /// Adds a row without values from a record. It shows nothing about the feed's format, so no monitor sees it.
@@ -291,7 +309,7 @@ impl Records {
     }
 
     /// Updates the batch's position at the end of a message. Returns true if the message had a new position.
-    fn advance(&mut self, last: Option<&Mark<'_>>, batch: &mut Batch) -> bool {
+    pub(super) fn advance(&mut self, last: Option<&Mark<'_>>, batch: &mut Batch) -> bool {
         let position = match &mut self.repeats.order {
             Some(repeats) => repeats.end_message().map(|position| &*position.0),
             None => last.map(|mark| &*mark.text),
@@ -353,9 +371,9 @@ impl Records {
                     }
                     // The cursor advances, because the other field may rightly be ignored, and the page may never change.
                     Ok(LaterSteps::Renamed) if has_cursor && envelope.is_response => {
-                        let error = "the message has no records, because no element has the field of a later `each` step, \
-                            but one has a similar array; if the upstream has renamed the field, correct `each` and \
-                            replay this page";
+                        let error = "the message has no records, because no element has the field of a later `each` \
+                            step, but one has a similar array; if the upstream has renamed the field, correct `each` \
+                            and replay this page";
                         reading.reject(Rejected::valid(error, text.as_bytes()));
                     }
                     Ok(_) => {
@@ -538,7 +556,7 @@ impl Records {
             self.wanted(text, mark.as_ref(), stray.as_ref(), content, reading)
         };
         if let Some(mark) = mark {
-            self.positions.iter_mut().flat_map(|seen| &mut seen.latest).for_each(|latest| latest.set(&mark.text));
+            self.note_latest(&mark);
             reading.last_mark = Some(mark);
         }
         new

@@ -242,8 +242,7 @@ impl Repeats {
         let (order, hash) = (self.kept.compare(mark), stable_hash(text));
         let (print, record) = (Fingerprint::of(mark, hash, context), RecordHash::truncated(hash));
         (self.connection.has_positions, self.connection.is_going_back) = (true, false);
-        let before = self.connection.latest.replace(print);
-        self.shares_positions |= before.is_some_and(|before| before.has_position_of(print) && before != print);
+        self.note_latest(print);
         if self.is_polled && self.lowest[0].as_ref().is_none_or(|lowest| !mark.is_above(lowest)) {
             self.lowest[0].get_or_insert_default().set(&mark.text);
         }
@@ -269,6 +268,40 @@ impl Repeats {
             return Novelty::RISING;
         }
         self.classify_old(mark, (print, record), order == Ordering::Equal, proof)
+    }
+
+    /// True if a stream is past its replay, and its last record with a position has passed the filter or was old.
+    pub(super) fn is_steady(&self) -> bool {
+        self.is_stream()
+            && self.connection.has_moved_on
+            && self.first_new.1
+            && self.foreign.is_none()
+            && self.passed.as_ref().is_none_or(|passed| passed.committed == self.kept.committed)
+    }
+
+    /// Adds a record of a [run](super::run) to the history. The run's last record is classified instead.
+    #[inline]
+    pub(super) fn remember_within_run(&mut self, mark: &Mark<'_>, text: &str) {
+        let print = Fingerprint::of(mark, stable_hash(text), 0);
+        self.note_latest(print);
+        self.history.add(print, false);
+        self.history.end_message();
+        if self.history.is_full(STREAM_HISTORY_SIZE) {
+            self.history.rotate_at(STREAM_HISTORY_SIZE, Some(&Position((&*mark.text).into())));
+        }
+    }
+
+    /// Sets the highest position to that of the latest record that was remembered within a run.
+    pub(super) fn advance_within_run(&mut self, position: &str) {
+        for highest in self.passed.iter_mut().chain([&mut self.kept]) {
+            highest.committed.get_or_insert_default().set(position);
+        }
+    }
+
+    #[inline]
+    fn note_latest(&mut self, print: Fingerprint) {
+        let before = self.connection.latest.replace(print);
+        self.shares_positions |= before.is_some_and(|before| before.has_position_of(print) && before != print);
     }
 
     /// Classifies a record whose position is not above the highest one.

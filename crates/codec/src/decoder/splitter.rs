@@ -10,7 +10,7 @@ use tenure_document::{
 
 use super::{
     BYTE_ORDER_MARK, charset,
-    framing::{Framer, Line},
+    framing::{Framer, Line, PlainLines},
     ndjson,
     plan::Plan,
     redaction::FieldRedactor,
@@ -158,6 +158,13 @@ impl FrameSplitter {
                 return Some(frame);
             }
         }
+    }
+
+    /// Returns the first frames that [`FrameSplitter::next`] would remove from `input`, as far as they need no change.
+    /// The caller may remove any number of them from `input` itself.
+    pub fn plain_lines<'a>(&self, input: &'a [u8]) -> Option<PlainLines<'a>> {
+        let Framer::Lines(lines) = &self.framer else { return None };
+        lines.plain_lines(input).filter(|_| !self.is_at_start && !self.is_utf16 && self.redactor.is_none())
     }
 
     /// Gives up on an open quote at the end of a message. Returns true if lines were waiting for it, which

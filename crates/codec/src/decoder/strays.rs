@@ -59,8 +59,14 @@ impl StrayDetector {
 
     /// Returns true if a record's position is stray, and otherwise notes its form. `is_kept` is false if the record is
     /// filtered out.
-    #[inline]
+    #[inline(always)]
     pub(super) fn is_stray(&mut self, mark: &Mark<'_>, is_kept: bool) -> bool {
+        let has_same_form = mark.kind == PositionKind::Number
+            && self.kept.is_some_and(|[_, last]| last == PositionForm::number(&mark.text));
+        !(has_same_form && is_kept && self.candidates.is_empty()) && self.check_form(mark, is_kept)
+    }
+
+    fn check_form(&mut self, mark: &Mark<'_>, is_kept: bool) -> bool {
         let last = self.kept.unwrap_or(if is_kept { Default::default() } else { self.filtered });
         let (mut forms, mut is_stray, mut is_candidate) = (last, false, is_kept);
         let is_ordered_field = self.is_ordered && matches!(mark.kind, PositionKind::Field | PositionKind::FieldPair);

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use memchr::{memchr, memchr2, memrchr3};
 
+use super::PlainLines;
 use crate::{
     decoder::ndjson::{SEPARATOR, is_complete},
     record::MAX_REJECTED_BYTES,
@@ -111,6 +112,12 @@ impl LineFramer {
         let line = &input[..at];
         *input = &input[at + 1..];
         Some(self.close(line))
+    }
+
+    /// Returns the plain lines of `input`, if it starts with a line of a JSON feed that uses line feeds.
+    pub(in crate::decoder) fn plain_lines<'a>(&self, input: &'a [u8]) -> Option<PlainLines<'a>> {
+        let is_plain = self.is_json && self.end == Some(b'\n') && self.unfinished() == 0 && self.backlog.is_none();
+        is_plain.then(|| PlainLines::new(input, self.max))
     }
 
     /// Returns the next buffered line that arrived before the terminator was detected.

@@ -11,12 +11,14 @@ use crate::record::max_message_bytes;
 mod dialect;
 mod frames;
 mod lines;
+mod plain;
 mod quoted;
 mod scanner;
 mod widths;
 
 pub(super) use dialect::{CsvDialect, Quoting};
 pub(super) use lines::Line;
+pub use plain::PlainLines;
 pub use scanner::FrameScanner;
 
 /// The framing of one flow.

@@ -207,7 +207,7 @@ impl Feeder {
             let evidence = if pass.is_requested { FrameEvidence::default() } else { evidence };
             // If these records moved the position, a later reader's records of the same time would count as repeats.
             let keeps_position = is_contested && !pass.is_own && writer.merge().is_none();
-            let decoded = writer.decode_waited(&entry, evidence, keeps_position, parts);
+            let mut decoded = writer.decode_waited(&entry, evidence, keeps_position, parts);
             if writer.needs_search() {
                 // A search moves `pass.at`, so no batch may be submitted meanwhile.
                 self.awaits_commit = !writer.is_idle();
@@ -216,6 +216,15 @@ impl Feeder {
                         Some(Search::new(writer.scout(pass.spec.as_ref().unwrap_or(&parts.spec)), &pass.at, parts));
                 }
                 break;
+            }
+            let mut end = pass.at.offset.after(&entry, length);
+            self.queue.consume(length);
+            // The next frames have arrived together with this one, so they are no more doubtful than it is.
+            if decoded.rows > 0 && !keeps_position && writer.accepts_run(self.queue.as_bytes().len(), parts) {
+                let run = writer.decode_run(self.queue.texts(), self.queue.as_bytes().len());
+                decoded += run.decoded;
+                end = end.plus(run.bytes, run.decoded.rows as u64);
+                self.queue.consume(run.bytes);
             }
             if decoded.rows + decoded.repeated > 0 {
                 self.had_records[0] = true;
@@ -227,8 +236,7 @@ impl Feeder {
             self.counts.filtered += decoded.filtered as u64;
             self.follows_loss &= decoded.rows == 0;
             total += decoded;
-            pass.at.offset = pass.at.offset.after(&entry, length);
-            self.queue.consume(length);
+            pass.at.offset = end;
             if pass.is_late && decoded.repeated > 0 && decoded.rows == 0 && writer.has_matched_stored_position() {
                 writer.take_position();
                 note_position(pass, writer.position().cloned());

@@ -69,17 +69,62 @@ impl Inlet<'_> {
 
     fn take(&mut self, chunk: Chunk<'_>, may_split: bool) {
         let Inlet { splitter, ahead, journal, writer, parts } = self;
-        let (mut decoded, mut has_entries) = (Decoded::default(), false);
-        split(splitter, chunk, |entry| {
-            has_entries = true;
-            if may_split && (!ahead.is_empty() || writer.is_full()) {
-                ahead.push(&entry);
-            } else {
-                journal.iter_mut().for_each(|journal| journal.push(&entry));
-                decoded += writer.decode(&entry, parts);
+        let mut intake = ChunkIntake {
+            ahead,
+            journal: journal.as_deref_mut(),
+            writer,
+            parts,
+            may_split,
+            decoded: Decoded::default(),
+            has_entries: false,
+        };
+        if let Chunk { mut bytes, end: End::Open } = chunk {
+            splitter.look_ahead(bytes);
+            while let Some(frame) = splitter.next(&mut bytes) {
+                intake.entry(&FeedEntry::Frame(frame));
+                bytes = intake.run(splitter, bytes);
             }
-        });
+        } else {
+            split(splitter, chunk, |entry| intake.entry(&entry));
+        }
+        let ChunkIntake { decoded, has_entries, .. } = intake;
         writer.note_direct(decoded, ahead.as_bytes().len(), parts);
         parts.note_incomplete_record(!has_entries && splitter.unfinished() > 0);
+    }
+}
+
+/// Takes the entries of one chunk.
+struct ChunkIntake<'a> {
+    ahead: &'a mut EntryQueue,
+    journal: Option<&'a mut Journal>,
+    writer: &'a mut Writer,
+    parts: &'a Parts,
+    may_split: bool,
+    decoded: Decoded,
+    has_entries: bool,
+}
+
+impl ChunkIntake<'_> {
+    #[inline]
+    fn entry(&mut self, entry: &FeedEntry<'_>) {
+        self.has_entries = true;
+        if self.may_split && (!self.ahead.is_empty() || self.writer.is_full()) {
+            self.ahead.push(entry);
+        } else {
+            self.journal.iter_mut().for_each(|journal| journal.push(entry));
+            self.decoded += self.writer.decode(entry, self.parts);
+        }
+    }
+
+    /// Decodes the ordinary records at the start of `bytes` as one run, and returns the rest.
+    #[inline]
+    fn run<'b>(&mut self, splitter: &FrameSplitter, bytes: &'b [u8]) -> &'b [u8] {
+        let is_accepted = self.ahead.is_empty() && self.writer.accepts_run(bytes.len(), self.parts);
+        let Some(lines) = is_accepted.then(|| splitter.plain_lines(bytes)).flatten() else { return bytes };
+        let run = self.writer.decode_run(lines, bytes.len());
+        let (taken, rest) = bytes.split_at(run.bytes);
+        self.journal.iter_mut().for_each(|journal| journal.push(&FeedEntry::Lines(taken)));
+        self.decoded += run.decoded;
+        rest
     }
 }

@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 
 use tenure_codec::{
     decoder::{
-        Arrival, ConnectionContext, ConnectionMerge, Decoded, FrameDecoder, FrameEvidence, MessageMetadata, loss_record,
+        Arrival, ConnectionContext, ConnectionMerge, Decoded, DecodedRun, FrameDecoder, FrameEvidence, MIN_RUN_BYTES,
+        MessageMetadata, loss_record,
     },
     record::{
         Position,
@@ -88,6 +89,21 @@ impl Writer {
     #[inline]
     pub(in crate::pipeline) fn decode(&mut self, entry: &FeedEntry<'_>, parts: &Parts) -> Decoded {
         self.intake.decode(entry, parts)
+    }
+
+    /// True if [`Writer::decode_run`] may be called for input of this size.
+    #[inline]
+    pub(in crate::pipeline) fn accepts_run(&self, bytes: usize, parts: &Parts) -> bool {
+        bytes >= MIN_RUN_BYTES && self.intake.accepts_run(parts)
+    }
+
+    /// Like [`Writer::decode`] for as many of `frames` as are ordinary records, and fit into the next batch.
+    pub(in crate::pipeline) fn decode_run<'t>(
+        &mut self,
+        mut frames: impl Iterator<Item = (&'t str, usize)>,
+        bytes: usize,
+    ) -> DecodedRun {
+        self.intake.decode_run(&mut frames, bytes)
     }
 
     /// Like [`Writer::decode`], for an entry from the backlog. If `keeps_position`, it does not move the position.

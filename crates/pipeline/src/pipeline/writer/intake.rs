@@ -8,7 +8,7 @@ use std::{
 };
 
 use tenure_codec::{
-    decoder::{Arrival, Decoded, Frame, FrameDecoder, sample},
+    decoder::{Arrival, BatchLimit, Decoded, DecodedRun, Frame, FrameDecoder, sample},
     record::{
         Batch, Extent, Position, Rejected,
         tap::{RawRecord, Redactor},
@@ -47,6 +47,8 @@ const FAST_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 pub(super) const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(400);
 /// Target for the duration of a write. If a write takes longer, the batch size limit shrinks in proportion.
 const WINDOW_SHRINK_THRESHOLD: Duration = Duration::from_secs(1);
+/// A read of at least this size is probably the start of a burst.
+const LARGE_READ_BYTES: usize = 32 * 1024;
 /// What a viewer sees in place of a record while the secrets that the record may contain are unknown.
 const HIDDEN_RECORD: &str = "[hidden, because the node cannot read the source's secrets]";
 
@@ -97,9 +99,15 @@ pub(super) struct SentBatch {
     /// The memory that it uses until it is committed.
     bytes: u32,
     records: u32,
-    /// Its size, if it was full. The next batch will probably be full too, so its buffers get that size at once instead
-    /// of being copied each time they double.
-    extent: Option<Box<Extent>>,
+    large: Option<Box<LargeBatch>>,
+}
+
+/// The size of a large batch. If the next batch will probably be similar, its buffers get that size at once instead of
+/// being copied each time they double.
+struct LargeBatch {
+    extent: Extent,
+    /// Whether the batch was full, and has not been committed yet. Otherwise, only a large read predicts a large batch.
+    is_flooded: bool,
 }
 
 impl SentBatch {
@@ -180,6 +188,12 @@ impl Intake {
         self.window as usize
     }
 
+    fn window_records(&self) -> usize {
+        // The first record with a position may follow a greeting.
+        let greeting = if self.needs_position { MAX_GREETING_RECORDS as usize } else { 0 };
+        self.max_records.map_or(usize::MAX, |it| usize::from(it.get()) + greeting).min(self.window())
+    }
+
     fn window_bytes(&self) -> usize {
         BATCH_BYTES * self.window() / BATCH_RECORDS
     }
@@ -214,9 +228,7 @@ impl Intake {
             return self.is_file_full;
         }
         let waiting = self.waiting();
-        // The first record with a position may follow a greeting.
-        let greeting = if self.needs_position { MAX_GREETING_RECORDS as usize } else { 0 };
-        waiting >= self.max_records.map_or(usize::MAX, |it| usize::from(it.get()) + greeting).min(self.window())
+        waiting >= self.window_records()
             || self.weight() >= self.window_bytes()
             // Ignore the memory budget while the batch is empty. Otherwise the flow might never make progress.
             || (waiting > 0 && self.share.is_exhausted())
@@ -263,7 +275,8 @@ impl Intake {
             // does not show that the sink can take more.
             self.window = narrow((self.window() * 2).min(BATCH_RECORDS * MAX_WINDOW_FACTOR));
         }
-        (self.sent.bytes, self.sent.extent) = (0, None);
+        self.sent.bytes = 0;
+        self.sent.large.iter_mut().for_each(|large| large.is_flooded = false);
         self.share.set(self.weight() + self.queued_bytes as usize);
         self.check_file_size();
     }
@@ -282,8 +295,9 @@ impl Intake {
     pub(super) fn take_batch(&mut self, parts: &Parts) -> Batch {
         (self.sent.bytes, self.sent.records) = (narrow(self.weight()), narrow(self.waiting()));
         // A file that was written early because memory is short must not reserve more memory.
-        let is_large = if self.is_for_files() { self.sent.bytes() >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
-        self.sent.extent = is_large.then(|| Box::new(self.pending.rows.extent()));
+        let is_flooded = if self.is_for_files() { self.sent.bytes() >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
+        let is_large = is_flooded || !self.is_for_files() && self.sent.bytes() >= 2 * LARGE_READ_BYTES;
+        self.sent.large = is_large.then(|| Box::new(LargeBatch { extent: self.pending.rows.extent(), is_flooded }));
         (self.other_bytes, self.is_file_full) = (0, false);
         self.decoder.submit();
         if self.decoder.sample(&self.pending, || parts.world.unix_micros() / 1_000) {
@@ -308,6 +322,7 @@ impl Intake {
             FeedEntry::PollStart(link) => self.decoder.poll_start(link),
             FeedEntry::Arrival(micros) => self.decoder.arrive(Arrival { unix_micros: *micros, metadata: None }),
             FeedEntry::ResponseEnd { .. }
+            | FeedEntry::Lines(_)
             | FeedEntry::Interrupted(_)
             | FeedEntry::Dropped(_)
             | FeedEntry::Header(_)
@@ -318,6 +333,40 @@ impl Intake {
             }
         }
         Decoded::default()
+    }
+
+    /// True if [`Intake::decode_run`] may be called. While memory is short, each record must check the flow's share.
+    #[inline]
+    pub(super) fn accepts_run(&self, parts: &Parts) -> bool {
+        self.decoder.accepts_run()
+            && !parts.gauge.wants_raw()
+            && !self.share.is_exhausted()
+            && !self.is_short_of_memory_for_files()
+            && !self.is_full()
+    }
+
+    /// Decodes a run of ordinary frames into the next batch. `input_bytes` is the size of all `frames`. See
+    /// [`FrameDecoder::decode_run`].
+    pub(super) fn decode_run(
+        &mut self,
+        frames: &mut dyn Iterator<Item = (&str, usize)>,
+        input_bytes: usize,
+    ) -> DecodedRun {
+        if let Some(large) = self.sent.large.take_if(|_| input_bytes >= LARGE_READ_BYTES && self.share.may_read_ahead())
+        {
+            self.pending.rows.reserve_like(large.extent);
+        }
+        let (records, bytes) = match self.is_for_files() {
+            true => (usize::MAX, MAX_FILE_BATCH_BYTES),
+            false => (self.window_records(), self.window_bytes()),
+        };
+        let limit = BatchLimit {
+            rows: records.saturating_sub(self.pending.rejected.len()),
+            bytes: bytes.saturating_sub(self.other_bytes),
+        };
+        let run = self.decoder.decode_run(frames, &mut self.pending, limit);
+        self.check_file_size();
+        run
     }
 
     /// Decodes a frame, and reports its records if the flow has a viewer of raw records.
@@ -366,8 +415,8 @@ impl Intake {
         let gauge = &parts.gauge;
         self.share.set(self.sent.bytes() + self.weight() + self.queued_bytes as usize);
         self.note_position(decoded, parts);
-        if let Some(extent) = self.sent.extent.take_if(|_| rows > 0) {
-            self.pending.rows.reserve_like(*extent);
+        if let Some(large) = self.sent.large.take_if(|large| large.is_flooded && rows > 0) {
+            self.pending.rows.reserve_like(large.extent);
         }
         if rows > late.max(behind) || rows > 0 && behind == 0 {
             gauge.repeating.clear();

@@ -36,6 +36,19 @@ async fn a_feed_that_resumes_keeps_its_connection_through_several_outages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_records_of_a_large_read_are_stored_once_if_their_write_fails() {
+    for (is_stored, line_break) in [(false, "\n"), (true, "\n"), (false, "\r\n")] {
+        let mut stage = LiveStage::new(flow(), AMPLE);
+        stage.run().await;
+        stage.fail_write(&records(1..=1_000).replace('\n', line_break), is_stored).await;
+        stage.send(&records(1_001..=2_000)).await;
+        stage.run().await;
+        assert!(stored(&stage).into_iter().eq(1..=2_000));
+        assert_eq!((stage.sink.rejected().len(), stage.connections.take().len()), (0, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_header_of_a_feed_that_resumes_outlasts_an_outage() {
     let flow = json!({
         "id": "f", "source": { "tcp": { "address": "feed:1", "hello": "FROM {position}\n" } },

@@ -168,11 +168,11 @@ fn trade(seq: u64, price: i64) -> String {
     format!("{}\n", json!({"type": "trade", "seq": seq, "price": price}))
 }
 
-/// Returns a feed with every kind of record. The first and the last one are stored.
-fn random_feed(rng: &mut Rng) -> Vec<String> {
+/// Returns a feed with about four of each kind of unusual record. The first and the last record are stored.
+fn random_feed(length: u64, rng: &mut Rng) -> Vec<String> {
     let (mut lines, mut last) = (vec![trade(1, 1)], trade(1, 1));
-    for seq in 2..30 {
-        let line = match rng.below(8) {
+    for seq in 2..length {
+        let line = match rng.below(length.div_ceil(4)) {
             0 => last.clone(),
             1 => format!("not JSON {seq}\n"),
             2 => format!("{}\n", json!({"type": "quote", "seq": seq})),
@@ -183,7 +183,7 @@ fn random_feed(rng: &mut Rng) -> Vec<String> {
         };
         lines.push(line);
     }
-    lines.push(trade(30, 1));
+    lines.push(trade(length, 1));
     lines
 }
 
@@ -202,7 +202,7 @@ async fn store(feeds: &[Vec<String>], seed: u64, is_one_by_one: bool) -> ([Vec<S
     let counters = join_all(flows.into_iter().zip(feeds).enumerate().map(async |(number, (mut flow, lines))| {
         let (mut rng, mut sent) = (Rng::from_seed(seed + number as u64), 0);
         while sent < lines.len() {
-            let count = if is_one_by_one { 1 } else { 1 + rng.below(12) as usize };
+            let count = if is_one_by_one { 1 } else { 1 + rng.below(lines.len() as u64 * 2 / 5) as usize };
             let group = &lines[sent..lines.len().min(sent + count)];
             flow.send(group).await;
             sent += group.len();
@@ -232,7 +232,8 @@ async fn store(feeds: &[Vec<String>], seed: u64, is_one_by_one: bool) -> ([Vec<S
 async fn records_that_are_read_together_give_the_same_results_as_single_records() {
     for seed in 0..tenure_testbed::size::cases(10).into() {
         let mut rng = Rng::from_seed(seed);
-        let feeds = Vec::from_iter((0..FLOWS).map(|_| random_feed(&mut rng)));
+        // The first feeds, one of each kind, have reads that are large enough to be decoded in runs.
+        let feeds = Vec::from_iter((0..FLOWS).map(|number| random_feed(if number < 4 { 200 } else { 30 }, &mut rng)));
         let (together, single) = (store(&feeds, seed, false).await, store(&feeds, seed, true).await);
         assert_eq!(together, single, "seed {seed}");
         assert!((0..5).all(|counter| single.1.iter().any(|counters| counters[counter] > 0)), "a kind is missing");

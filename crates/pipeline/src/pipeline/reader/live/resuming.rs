@@ -65,10 +65,12 @@ impl LiveReader {
             if let FeedEntry::Arrival(time) = entry {
                 arrived = time;
             }
-            self.headers.collect(&mut new, &entry, arrived);
-            if new.as_bytes().len() >= BLOCK_BYTES {
-                self.appender.append(std::mem::take(&mut new), self.world.now());
-            }
+            entry.expand(|entry| {
+                self.headers.collect(&mut new, &entry, arrived);
+                if new.as_bytes().len() >= BLOCK_BYTES {
+                    self.appender.append(std::mem::take(&mut new), self.world.now());
+                }
+            });
         }
         self.appender.append(new, self.world.now());
     }

@@ -1,0 +1,53 @@
+//! Splits the ordinary lines of a JSON feed for a [run](crate::decoder::run), and validates their UTF-8 in blocks.
+
+use std::borrow::Cow;
+
+use encoding_rs::UTF_8;
+use memchr::memchr;
+
+/// A block ends with the first line that reaches this size. The rest of the block is wasted if the run ends early.
+const BLOCK_BYTES: usize = 4096;
+
+/// The leading lines of some input that are frames as they are, each with its size in that input.
+#[derive(Debug)]
+pub struct PlainLines<'a> {
+    /// The complete lines that have been validated.
+    block: &'a str,
+    rest: &'a [u8],
+    max_line: usize,
+}
+
+impl<'a> PlainLines<'a> {
+    pub(super) fn new(input: &'a [u8], max_line: usize) -> PlainLines<'a> {
+        PlainLines { block: "", rest: input, max_line }
+    }
+
+    fn next_block(&mut self) -> Option<&'a str> {
+        let least = self.rest.len().min(BLOCK_BYTES);
+        let end = memchr(b'\n', &self.rest[least..]).map(|at| least + at);
+        let (block, rest) = self.rest.split_at(end.or_else(|| memchr::memrchr(b'\n', &self.rest[..least]))? + 1);
+        self.rest = rest;
+        match UTF_8.decode_without_bom_handling_and_without_replacement(block)? {
+            Cow::Borrowed(block) => Some(block),
+            Cow::Owned(_) => None,
+        }
+    }
+}
+
+impl<'a> Iterator for PlainLines<'a> {
+    type Item = (&'a str, usize);
+
+    fn next(&mut self) -> Option<(&'a str, usize)> {
+        if self.block.is_empty() {
+            self.block = self.next_block()?;
+        }
+        let (line, rest) = self.block.split_at(memchr(b'\n', self.block.as_bytes())? + 1);
+        self.block = rest;
+        let padding = match line.as_bytes() {
+            [b'{', .., b'}', b'\n'] | [b'[', .., b']', b'\n'] => 1,
+            [b'{', .., b'}', b'\r', b'\n'] | [b'[', .., b']', b'\r', b'\n'] => 2,
+            _ => return None,
+        };
+        Some((&line[..line.len() - padding], line.len())).filter(|(text, _)| text.len() <= self.max_line)
+    }
+}
