@@ -1,9 +1,14 @@
 //! Reads all gaps of a flow. After a failover, thousands of flows may need theirs at once, so concurrent reads share a
 //! query.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    time::Duration,
+};
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -33,7 +38,7 @@ struct HistoryRead {
 }
 
 impl Ledger {
-    /// Reads the flow's gaps with a query that starts after this call. `archive` must belong to this ledger's database.
+    /// Reads the flow's gaps, including all that were written before this call. `archive` must belong to this ledger's database.
     pub(crate) fn history(
         &self,
         flow: &FlowId,
@@ -73,14 +78,31 @@ impl Ledger {
     /// Serves the waiting reads until none is left.
     pub(super) async fn read_histories(self) {
         while let Some(reads) = self.next_history_reads() {
-            let flows = Vec::from_iter(reads.iter().map(|read| read.flow.clone()));
+            // A panic drops the replies, which fails these reads. It must not leave the later ones without a task.
+            drop(AssertUnwindSafe(self.serve_history_reads(reads)).catch_unwind().await);
+        }
+    }
+
+    async fn serve_history_reads(&self, reads: Vec<HistoryRead>) {
+        let mut groups = vec![reads];
+        while let Some(reads) = groups.pop() {
+            let flows = Vec::from_iter(BTreeSet::from_iter(reads.iter().map(|read| read.flow.clone())));
             let limit = flows.len() * MAX_GAPS_PER_FLOW;
             match reads[0].archive.gaps(flows, HISTORY_PERIOD.as_millis() as u64, limit).await {
-                Ok(stored) => reads.into_iter().for_each(|read| drop(read.reply.send(Ok(part(&stored, &read.flow))))),
+                // The cause may be one flow's damaged file, and the other flows must not act as if they had no gaps.
+                Err(LedgerError::Unavailable(_)) if reads.len() > 1 => {
+                    groups.extend(reads.into_iter().map(|read| vec![read]));
+                }
                 // The later reads fail too. Otherwise the last one would wait for many timeouts in a row.
-                Err(error) => {
+                Err(error @ LedgerError::Failed(_)) => {
                     let later = std::mem::take(&mut self.0.histories.lock().waiting);
-                    reads.into_iter().chain(later).for_each(|read| drop(read.reply.send(Err(error.clone()))));
+                    let all = reads.into_iter().chain(groups.drain(..).flatten()).chain(later);
+                    all.for_each(|read| drop(read.reply.send(Err(error.clone()))));
+                }
+                result => {
+                    for HistoryRead { flow, reply, .. } in reads {
+                        drop(reply.send(result.as_ref().map(|all| gaps_of_flow(all, &flow)).map_err(Clone::clone)));
+                    }
                 }
             }
         }
@@ -98,7 +120,7 @@ impl Ledger {
     }
 }
 
-fn part(stored: &StoredGaps, flow: &FlowId) -> StoredGaps {
+fn gaps_of_flow(stored: &StoredGaps, flow: &FlowId) -> StoredGaps {
     StoredGaps {
         now: stored.now,
         gaps: stored.gaps.iter().filter(|gap| gap.flow == *flow).cloned().collect(),

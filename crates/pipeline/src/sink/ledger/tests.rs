@@ -141,11 +141,16 @@ fn a_retry_does_not_duplicate_a_loss_if_a_new_holder_has_closed_the_gap() {
 struct CountingArchive {
     queries: Mutex<Vec<usize>>,
     is_down: bool,
+    /// The flow whose gaps are unreadable.
+    damaged: Option<FlowId>,
 }
 
 impl Archive for CountingArchive {
     fn gaps(&self, flows: Vec<FlowId>, _: u64, _: usize) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
         self.queries.lock().push(flows.len());
+        if self.damaged.as_ref().is_some_and(|damaged| flows.contains(damaged)) {
+            return Box::pin(ready(Err(LedgerError::Unavailable("a file is damaged".to_owned()))));
+        }
         let mut stored = StoredGaps::default();
         for flow in &flows {
             let mut gaps = Vec::new();
@@ -188,5 +193,17 @@ fn flows_that_read_their_gaps_at_the_same_time_share_queries_and_a_failure() {
             let found = read.now_or_never().unwrap().map(|it| Vec::from_iter(it.gaps.into_iter().map(|gap| gap.flow)));
             assert_eq!(found.ok(), (!is_down).then(|| vec![flow]));
         }
+    }
+}
+
+#[test]
+fn the_unreadable_gaps_of_one_flow_do_not_fail_the_reads_of_other_flows() {
+    let flows = Vec::from_iter((0..MAX_FLOWS_PER_READ + 3).map(|n| FlowId::new(&format!("f{n}")).unwrap()));
+    let archive = Arc::new(CountingArchive { damaged: Some(flows[7].clone()), ..CountingArchive::default() });
+    let ledger = Ledger::new(Box::new(FailingTable::default()), Arc::new(StoppedClock));
+    let reads = Vec::from_iter(flows.iter().map(|flow| ledger.history(flow, archive.clone())));
+    ledger.read_histories().now_or_never().unwrap();
+    for (number, read) in reads.into_iter().enumerate() {
+        assert_eq!(read.now_or_never().unwrap().ok().map(|stored| stored.gaps.len()), (number != 7).then_some(1));
     }
 }
