@@ -1,6 +1,6 @@
 //! Checks a plan against the capacity that is free right now. The planner counts a moving flow only against its target
 //! node. This module also counts the flow against its current node. As a result, a full node receives no new flow until
-//! one of its flows or standbys has actually left. A flow that needs a node does not wait for that if another node has
+//! one of its flows or standbys has actually left. An unassigned flow does not wait for that if another node has
 //! room.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,9 +111,9 @@ fn reserve<'p>(
     fits
 }
 
-/// Finds another target for each flow that needs a node, and whose planned target has no capacity until another flow
-/// has left it. That can take as long as an overlap or a flush. The new target must have room both now and after the
-/// plan, so that no other move is delayed. Returns true if the plan has changed.
+/// Finds another target for each unassigned flow whose planned target has no capacity until another flow has left it.
+/// That can take as long as an overlap or a flush. The new target must have room both now and after the plan, so that no
+/// other move is delayed. Balance and `placement.spread` are left to later plans. Returns true if the plan has changed.
 ///
 /// A flow does wait for a node in `vacated`, because removing a standby takes only one write. `slot` looks up a flow
 /// whose requirements are in `view`.
@@ -129,13 +129,12 @@ pub(crate) fn divert<'p, 'v>(
     let waiting: Vec<&mut Move> = moves.iter_mut().filter(|m| !fits(&m.flow, &m.to)).collect();
     let mut has_changed = false;
     for m in waiting {
-        let is_urgent = !matches!(m.why, Why::Balance { .. } | Why::Requested) && !vacated.contains(&m.to);
+        let is_urgent = m.from.is_none() && m.why != Why::Requested && !vacated.contains(&m.to);
         let (true, Some(flow), Some(planned)) = (is_urgent, slot(&m.flow), view.node(&m.to)) else { continue };
         let mut others: Vec<_> = view.nodes.iter().enumerate().collect();
         others.retain(|(index, node)| {
             node.state.takes()
                 && node.has(&view.requires[flow.require as usize])
-                && m.from.as_ref() != Some(&node.name)
                 && node.capacity.is_none_or(|most| loads[*index].after.saturating_add(flow.weight) <= most)
         });
         others.sort_by_key(|(index, _)| loads[*index].after);

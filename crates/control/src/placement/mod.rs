@@ -14,7 +14,8 @@
 //! 4. Move as few flows as possible, and prefer those that lose no records when they move.
 //!
 //! [`plan()`] reads every flow. The coordinator gets the same moves from an index, which it updates as flows change. The
-//! planner then reads only the flows that it might move.
+//! planner then reads only the flows that it might move. [`capacity`] then checks the moves against the
+//! capacity that is free right now, and can change the target of an unassigned flow.
 
 mod classes;
 mod index;
