@@ -106,8 +106,8 @@ pub(super) struct SentBatch {
 /// being copied each time they double.
 struct LargeBatch {
     extent: Extent,
-    /// Whether the batch was full, and has not been committed yet. Otherwise, only a large read predicts a large batch.
-    is_flooded: bool,
+    /// True while a full batch is being written. Any row then predicts a large batch, and later only a large read does.
+    is_full_in_flight: bool,
 }
 
 impl SentBatch {
@@ -276,7 +276,9 @@ impl Intake {
             self.window = narrow((self.window() * 2).min(BATCH_RECORDS * MAX_WINDOW_FACTOR));
         }
         self.sent.bytes = 0;
-        self.sent.large.iter_mut().for_each(|large| large.is_flooded = false);
+        // The buffers of a file are too large to be reserved on a guess.
+        self.sent.large.take_if(|_| self.share.is_for_files);
+        self.sent.large.iter_mut().for_each(|large| large.is_full_in_flight = false);
         self.share.set(self.weight() + self.queued_bytes as usize);
         self.check_file_size();
     }
@@ -295,9 +297,11 @@ impl Intake {
     pub(super) fn take_batch(&mut self, parts: &Parts) -> Batch {
         (self.sent.bytes, self.sent.records) = (narrow(self.weight()), narrow(self.waiting()));
         // A file that was written early because memory is short must not reserve more memory.
-        let is_flooded = if self.is_for_files() { self.sent.bytes() >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
-        let is_large = is_flooded || !self.is_for_files() && self.sent.bytes() >= 2 * LARGE_READ_BYTES;
-        self.sent.large = is_large.then(|| Box::new(LargeBatch { extent: self.pending.rows.extent(), is_flooded }));
+        let is_full_in_flight =
+            if self.is_for_files() { self.sent.bytes() >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
+        let is_large = is_full_in_flight || !self.is_for_files() && self.sent.bytes() >= 2 * LARGE_READ_BYTES;
+        self.sent.large =
+            is_large.then(|| Box::new(LargeBatch { extent: self.pending.rows.extent(), is_full_in_flight }));
         (self.other_bytes, self.is_file_full) = (0, false);
         self.decoder.submit();
         if self.decoder.sample(&self.pending, || parts.world.unix_micros() / 1_000) {
@@ -415,7 +419,7 @@ impl Intake {
         let gauge = &parts.gauge;
         self.share.set(self.sent.bytes() + self.weight() + self.queued_bytes as usize);
         self.note_position(decoded, parts);
-        if let Some(large) = self.sent.large.take_if(|large| large.is_flooded && rows > 0) {
+        if let Some(large) = self.sent.large.take_if(|large| large.is_full_in_flight && rows > 0) {
             self.pending.rows.reserve_like(large.extent);
         }
         if rows > late.max(behind) || rows > 0 && behind == 0 {
