@@ -83,10 +83,10 @@ pub fn date(text: &str) -> Option<i32> {
         time_and_offset(rest.strip_prefix(['T', 't', ' '])?)?;
         return date(day);
     }
-    let &[y, yy, yyy, yyyy, b'-', m, mm, b'-', d, dd] = text.as_bytes() else {
+    let &[y1, y2, y3, y4, b'-', m1, m2, b'-', d1, d2] = text.as_bytes() else {
         return parse_infinity(text, i32::MIN, i32::MAX);
     };
-    let (year, month, day) = (pair(y, yy)? * 100 + pair(yyy, yyyy)?, pair(m, mm)?, pair(d, dd)?);
+    let (year, month, day) = (pair(y1, y2)? * 100 + pair(y3, y4)?, pair(m1, m2)?, pair(d1, d2)?);
     let date = Date::from_calendar_date(year as i32, Month::try_from(month as u8).ok()?, day as u8).ok()?;
     (year >= 1).then(|| date.to_julian_day() - EPOCH_JULIAN_DAY)
 }

@@ -14,7 +14,7 @@ pub(crate) enum FeedEntry<'a> {
     /// The following frames arrived at this time, in microseconds since 1970.
     Arrival(i64),
     Frame(Frame<'a>),
-    /// Frames without a defect, each of which ends with a line break. Only a journal has these entries.
+    /// Complete lines, each of which is a frame without a defect. Only a journal has these entries.
     Lines(&'a [u8]),
     /// A position that arrived without a record.
     Position(&'a [u8]),

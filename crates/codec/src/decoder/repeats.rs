@@ -270,7 +270,7 @@ impl Repeats {
         self.classify_old(mark, (print, record), order == Ordering::Equal, proof)
     }
 
-    /// True if a stream is past its replay, and its last record with a position has passed the filter or was old.
+    /// True if a stream is past its replay, and no filtered record is ahead of the kept ones.
     pub(super) fn is_steady(&self) -> bool {
         self.is_stream()
             && self.connection.has_moved_on

@@ -1,9 +1,11 @@
 //! Decodes a run of ordinary JSON records, and does their common bookkeeping once.
 //!
-//! A record is ordinary if it becomes a row, and if its position, where the flow has positions, is higher than all earlier
-//! ones. Only the last such record of a run changes the flow's position and the state of its connection. The first
-//! other record ends the run, and the caller passes it to [`FrameDecoder::decode`]. Both ways leave the same batch and
-//! the same decoder, which `run_tests.rs` checks.
+//! A record is ordinary if it becomes a row. If the flow has positions, it also needs one without a session or an escape.
+//! If the flow declares an order, that position must be higher than all earlier ones.
+//!
+//! Only the last record of a run changes the flow's position and the state of its connection. The first other record
+//! ends the run, and the caller passes it to [`FrameDecoder::decode`]. Both ways leave the same batch and the same
+//! decoder, which `run_tests.rs` checks.
 
 use std::{borrow::Cow, cmp::Ordering};
 

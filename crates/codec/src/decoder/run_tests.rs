@@ -56,21 +56,33 @@ fn any_spec() -> impl Strategy<Value = Spec> {
         .into_iter()
         .chain(["increasing", "increasing", "consecutive"].map(|order| json!({ "at": "/n", "order": order })))
         .chain([json!({ "at": "/n", "order": "increasing", "session": "/t" })]);
-    let columns = vec![json!({ "n": "/n", "v": "/v" }), json!({ "v": "/v", "all": "" }), json!({ "all": "" })];
+    let table = |columns| json!({ "table": "t", "columns": columns });
+    let routed = json!([
+        { "table": "a", "where": { "/t": "a" }, "columns": { "v": "/v" } },
+        { "table": "b", "where": { "/t": "b" }, "columns": { "n": "/n" } },
+    ]);
+    let sinks = vec![
+        table(json!({ "n": "/n", "v": "/v" })),
+        table(json!({ "v": "/v", "all": "" })),
+        table(json!({ "all": "" })),
+        table(json!({ "at": { "meta": "received_at" }, "size": { "at": "/v", "expr": "size(value)" } })),
+        json!({ "tables": routed }),
+    ];
     let charsets = vec![Value::Null, Value::Null, json!("latin1"), json!("gbk")];
-    (select(positions.collect::<Vec<_>>()), any::<bool>(), select(columns), select(charsets)).prop_map(
-        |(position, has_filter, columns, charset)| {
+    (select(positions.collect::<Vec<_>>()), any::<bool>(), select(sinks), select(charsets)).prop_map(
+        |(position, has_filter, sink, charset)| {
             let filter = if has_filter { json!({ "/t": "a" }) } else { json!({}) };
-            spec(json!({ "position": position, "where": filter, "charset": charset, "max_line": 64 }), &columns)
+            spec(json!({ "position": position, "where": filter, "charset": charset, "max_line": 64 }), sink)
         },
     )
 }
 
-fn spec(mut codec: Value, columns: &Value) -> Spec {
+fn spec(mut codec: Value, mut sink: Value) -> Spec {
+    sink["path"] = json!("x");
     codec.as_object_mut().unwrap().retain(|_, value| !value.is_null());
     let document = json!({
         "id": "a", "source": { "tcp": { "address": "x:1" } }, "codec": { "ndjson": codec },
-        "sink": { "sqlite": { "path": "x", "table": "t", "columns": columns } },
+        "sink": { "sqlite": sink },
     });
     serde_json::from_str::<Document>(&document.to_string()).unwrap().check().unwrap()
 }
@@ -138,15 +150,19 @@ proptest! {
         lines in vec(any_line(), 0..600),
         quote in select(vec!["", "\""]),
         read_bytes in 200..12_000_usize,
-        max_rows in 1..400_usize,
+        limit in (1..400_usize, 1..40_000_usize).prop_map(|(rows, bytes)| BatchLimit { rows, bytes }),
+        stored in select(vec![None, Some(Position("950".into()))]),
     ) {
-        let (mut single, mut in_runs) = (Decoder::new(&spec, None), Decoder::new(&spec, None));
+        let (mut single, mut in_runs) = (Decoder::new(&spec, stored.clone()), Decoder::new(&spec, stored));
         for connection in connections(&lines, quote) {
             single.reconnect(None);
             in_runs.reconnect(None);
-            for input in connection.chunks(read_bytes) {
+            for (unix_micros, input) in (0..).zip(connection.chunks(read_bytes)) {
+                for decoder in [&mut single, &mut in_runs] {
+                    decoder.frames.arrive(Arrival { unix_micros, metadata: None });
+                }
                 let (mut expected, mut batch) = (Batch::default(), Batch::default());
-                let counts = read(&mut in_runs, input, &mut batch, Some(BatchLimit { rows: max_rows, ..NO_LIMIT })).0;
+                let counts = read(&mut in_runs, input, &mut batch, Some(limit)).0;
                 prop_assert_eq!(counts, read(&mut single, input, &mut expected, None).0);
                 prop_assert_eq!((originals(&batch), batch.weight()), (originals(&expected), expected.weight()));
                 prop_assert_eq!(batch, expected);
@@ -158,7 +174,8 @@ proptest! {
 
 /// Returns a decoder that is past the start of its connection, and the next 200 lines of `line`.
 fn after_greeting(line: impl Fn(usize) -> Line) -> (Decoder, Vec<u8>) {
-    let spec = spec(json!({ "position": { "at": "/n", "order": "increasing" } }), &json!({ "v": "/v" }));
+    let sink = json!({ "table": "t", "columns": { "v": "/v" } });
+    let spec = spec(json!({ "position": { "at": "/n", "order": "increasing" } }), sink);
     let greeting = connections(&[Line::Next; 20], "").concat();
     let lines = Vec::from_iter([Line::Next; 20].into_iter().chain((0..200).map(line)));
     let mut decoder = Decoder::new(&spec, None);

@@ -26,11 +26,11 @@ impl<'a> PlainLines<'a> {
         let least = self.rest.len().min(BLOCK_BYTES);
         let end = memchr(b'\n', &self.rest[least..]).map(|at| least + at);
         let (block, rest) = self.rest.split_at(end.or_else(|| memchr::memrchr(b'\n', &self.rest[..least]))? + 1);
+        let Cow::Borrowed(block) = UTF_8.decode_without_bom_handling_and_without_replacement(block)? else {
+            return None;
+        };
         self.rest = rest;
-        match UTF_8.decode_without_bom_handling_and_without_replacement(block)? {
-            Cow::Borrowed(block) => Some(block),
-            Cow::Owned(_) => None,
-        }
+        Some(block)
     }
 }
 
@@ -42,12 +42,13 @@ impl<'a> Iterator for PlainLines<'a> {
             self.block = self.next_block()?;
         }
         let (line, rest) = self.block.split_at(memchr(b'\n', self.block.as_bytes())? + 1);
-        self.block = rest;
         let padding = match line.as_bytes() {
             [b'{', .., b'}', b'\n'] | [b'[', .., b']', b'\n'] => 1,
             [b'{', .., b'}', b'\r', b'\n'] | [b'[', .., b']', b'\r', b'\n'] => 2,
             _ => return None,
         };
-        Some((&line[..line.len() - padding], line.len())).filter(|(text, _)| text.len() <= self.max_line)
+        let text = Some(&line[..line.len() - padding]).filter(|text| text.len() <= self.max_line)?;
+        self.block = rest;
+        Some((text, line.len()))
     }
 }
