@@ -125,6 +125,14 @@ pub struct Extent {
     cells: usize,
 }
 
+impl Extent {
+    /// Returns the smallest size that is at least as large as both.
+    #[must_use]
+    pub fn covering(self, other: Extent) -> Extent {
+        Extent { text: self.text.max(other.text), cells: self.cells.max(other.cells) }
+    }
+}
+
 /// One row of [`Rows`].
 #[derive(Clone, Copy)]
 pub struct Row<'a> {

@@ -178,9 +178,12 @@ impl Encoding {
                 continue;
             }
             let fits = match &layout.method {
-                LoadMethod::Binary(kinds) => {
-                    encode::binary_row(|column| fitted_cell(layout, given, column), kinds, bytes)
-                }
+                LoadMethod::Binary(kinds) => encode::binary_row(
+                    #[inline(always)]
+                    |column| fitted_cell(layout, given, column),
+                    kinds,
+                    bytes,
+                ),
                 LoadMethod::Text | LoadMethod::Insert(_) | LoadMethod::Latest { .. } => {
                     text::text_row(cells(), &layout.takes, bytes)
                 }

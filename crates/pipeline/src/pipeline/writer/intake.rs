@@ -99,13 +99,15 @@ pub(super) struct SentBatch {
     /// The memory that it uses until it is committed.
     bytes: u32,
     records: u32,
-    large: Option<Box<LargeBatch>>,
+    large: Option<Box<LargeBatches>>,
 }
 
-/// The size of a large batch. If the next batch will probably be similar, its buffers get that size at once instead of
-/// being copied each time they double.
-struct LargeBatch {
-    extent: Extent,
+/// The sizes of the latest batches, if they were large. If the next batch will probably be similar, its buffers get that
+/// size at once instead of being copied each time they double.
+struct LargeBatches {
+    latest: Extent,
+    /// A burst often has a small first batch, which says little about its second one.
+    previous: Extent,
     /// True while a full batch is being written. Any row then predicts a large batch, and later only a large read does.
     is_full_in_flight: bool,
 }
@@ -300,8 +302,9 @@ impl Intake {
         let is_full_in_flight =
             if self.is_for_files() { self.sent.bytes() >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
         let is_large = is_full_in_flight || !self.is_for_files() && self.sent.bytes() >= 2 * LARGE_READ_BYTES;
-        self.sent.large =
-            is_large.then(|| Box::new(LargeBatch { extent: self.pending.rows.extent(), is_full_in_flight }));
+        let (latest, previous) = (self.pending.rows.extent(), self.sent.large.as_ref().map(|large| large.latest));
+        let large = LargeBatches { latest, previous: previous.unwrap_or_default(), is_full_in_flight };
+        self.sent.large = is_large.then(|| Box::new(large));
         (self.other_bytes, self.is_file_full) = (0, false);
         self.decoder.submit();
         if self.decoder.sample(&self.pending, || parts.world.unix_micros() / 1_000) {
@@ -356,9 +359,9 @@ impl Intake {
         frames: &mut dyn Iterator<Item = (&str, usize)>,
         input_bytes: usize,
     ) -> DecodedRun {
-        if let Some(large) = self.sent.large.take_if(|_| input_bytes >= LARGE_READ_BYTES && self.share.may_read_ahead())
-        {
-            self.pending.rows.reserve_like(large.extent);
+        let is_burst = input_bytes >= LARGE_READ_BYTES && self.share.may_read_ahead();
+        if let Some(large) = self.sent.large.as_ref().filter(|_| is_burst) {
+            self.pending.rows.reserve_like(large.latest.covering(large.previous));
         }
         let (records, bytes) = match self.is_for_files() {
             true => (usize::MAX, MAX_FILE_BATCH_BYTES),
@@ -419,8 +422,9 @@ impl Intake {
         let gauge = &parts.gauge;
         self.share.set(self.sent.bytes() + self.weight() + self.queued_bytes as usize);
         self.note_position(decoded, parts);
-        if let Some(large) = self.sent.large.take_if(|large| large.is_full_in_flight && rows > 0) {
-            self.pending.rows.reserve_like(large.extent);
+        if let Some(large) = self.sent.large.as_mut().filter(|large| large.is_full_in_flight && rows > 0) {
+            large.is_full_in_flight = false;
+            self.pending.rows.reserve_like(large.latest);
         }
         if rows > late.max(behind) || rows > 0 && behind == 0 {
             gauge.repeating.clear();
