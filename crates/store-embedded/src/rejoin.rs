@@ -34,7 +34,8 @@ pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) 
 }
 
 /// Returns whether the cluster has removed `member`, by querying the other servers. A server's member list may be out
-/// of date. Its report of a removal is therefore trusted only after it has caught up with the leader during this call.
+/// of date. Its report of a removal is therefore trusted only after it has caught up with the leader during this call,
+/// and only the leader can report that the member remains. Without either report, the result is false.
 pub(crate) async fn was_removed(
     pool: &RpcPool<RequestEnvelope, Response>,
     member: u64,
@@ -62,7 +63,7 @@ async fn is_removed(rpc: &Rpc<RequestEnvelope, Response>, member: u64, timing: &
         return None;
     }
     if status.members.iter().any(|known| known.id == member) {
-        return status.has_quorum.then_some(false);
+        return (status.has_quorum && status.leader == Some(status.id)).then_some(false);
     }
     let Some(Response::ReadIndex(proved)) = call(Request::ReadIndex).await else { return None };
     let until = Instant::now() + timing.rpc;
