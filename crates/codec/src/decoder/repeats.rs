@@ -242,7 +242,7 @@ impl Repeats {
         let (order, hash) = (self.kept.compare(mark), stable_hash(text));
         let (print, record) = (Fingerprint::of(mark, hash, context), RecordHash::truncated(hash));
         (self.connection.has_positions, self.connection.is_going_back) = (true, false);
-        self.note_latest(print);
+        let has_position_of_previous = self.note_latest(print);
         if self.is_polled && self.lowest[0].as_ref().is_none_or(|lowest| !mark.is_above(lowest)) {
             self.lowest[0].get_or_insert_default().set(&mark.text);
         }
@@ -267,7 +267,7 @@ impl Repeats {
             }
             return Novelty::RISING;
         }
-        self.classify_old(mark, (print, record), order == Ordering::Equal, proof)
+        self.classify_old(mark, (print, record), (order == Ordering::Equal, has_position_of_previous), proof)
     }
 
     /// True if a stream is past its replay, and no filtered record is ahead of the kept ones.
@@ -298,10 +298,13 @@ impl Repeats {
         }
     }
 
+    /// Returns true if the connection's previous record was another one with the same position.
     #[inline]
-    fn note_latest(&mut self, print: Fingerprint) {
+    fn note_latest(&mut self, print: Fingerprint) -> bool {
         let before = self.connection.latest.replace(print);
-        self.shares_positions |= before.is_some_and(|before| before.has_position_of(print) && before != print);
+        let is_shared = before.is_some_and(|before| before.has_position_of(print) && before != print);
+        self.shares_positions |= is_shared;
+        is_shared
     }
 
     /// Classifies a record whose position is not above the highest one.
@@ -309,7 +312,7 @@ impl Repeats {
         &mut self,
         mark: &Mark<'_>,
         (print, record): (Fingerprint, RecordHash),
-        is_highest: bool,
+        (is_highest, has_position_of_previous): (bool, bool),
         proof: ReplayProof,
     ) -> Novelty {
         let is_live = self.connection.has_moved_on && proof != ReplayProof::Found || self.is_ingest;
@@ -325,7 +328,9 @@ impl Repeats {
             Match::None => self.classify_unknown_position(mark, is_highest, is_live),
         };
         let novelty = if found == Match::Record { by_order } else { self.weigh(by_order, mark, is_highest, proof) };
-        let has_fallen = self.is_stream() && (novelty == DOUBTFUL || novelty == LATE && !is_highest);
+        // A record that only shares the position of its predecessor in a replay is no evidence against the declared order.
+        let is_explained = by_order == DOUBTFUL && has_position_of_previous && !is_live && !self.history.covers(mark);
+        let has_fallen = self.is_stream() && (novelty == DOUBTFUL && !is_explained || novelty == LATE && !is_highest);
         if has_fallen || is_last {
             self.fallen_to = has_fallen.then(|| Position((&*mark.text).into()));
         }

@@ -333,6 +333,22 @@ fn a_feed_that_has_fallen_below_an_outlier_is_not_taken_for_a_replay_when_it_con
 }
 
 #[test]
+fn two_resent_records_with_one_position_do_not_make_the_rest_of_the_replay_doubtful() {
+    let mut document = spec(INCREASING).into_document();
+    document.source = serde_json::from_str(r#"{"tcp": {"address": "x:1", "hello": "FROM {position}"}}"#).unwrap();
+    let mut decoder = Decoder::new(&document.check().unwrap(), None);
+    let mut read = |positions: std::ops::RangeInclusive<u64>| {
+        let text = String::from_iter(positions.map(|seq| format!("{{\"seq\":{seq}}}\n")));
+        let text = text.replace("600}\n", "600}\n{\"seq\":600,\"other\":1}\n");
+        let (mut input, mut batch, mut total) = (text.as_bytes(), Batch::default(), Decoded::default());
+        decoder.reconnect(None);
+        std::iter::from_fn(|| decoder.next(&mut input, &mut batch)).for_each(|decoded| total += decoded);
+        (total.rows, total.repeated, total.rejected)
+    };
+    assert_eq!([read(1..=1000), read(501..=1100)], [(1001, 0, 0), (100, 500, 1)]);
+}
+
+#[test]
 fn the_error_of_a_doubtful_record_names_the_position_that_it_is_below() {
     let (_, batch) = decode(&spec(INCREASING), &[b"{\"seq\":1}\n{\"seq\":9999}\n{\"seq\":1,\"other\":true}\n"]);
     assert!(batch.rejected[0].error.starts_with("position 1 is not higher than the earlier position 9999,"));
