@@ -119,6 +119,11 @@ impl CommitLog {
         arrived < self.complete_since || self.hole.as_ref().is_some_and(|hole| hole.contains(&arrived))
     }
 
+    /// Assumes that the log may lack the records of any time.
+    pub(super) fn distrust_times(&mut self) {
+        self.complete_since = WallTime::MAX;
+    }
+
     /// Applies a claim that has found the batch `seq` in the sink. The sink was last written at `last_write`, and
     /// last claimed by `rival`.
     pub fn claimed(&mut self, basis: ComparisonBasis, seq: u64, last_write: WallTime, rival: Option<Token>) {
@@ -248,7 +253,7 @@ impl CommitLog {
         let (mut log, mut after_own) = (CommitLog { submitted: None, ..self.clone() }, 0);
         // A frozen node reads records long after its successor has stored them, so their times prove nothing.
         if self.unlogged_holder.is_some_and(|holder| holder > waiting.reader && !holder.same_owner(waiting.reader)) {
-            log.complete_since = WallTime::MAX;
+            log.distrust_times();
         }
         let ends = self.parts.iter().skip(1).map(|(number, _)| *number).chain([self.numbers().end]);
         for ((start, BacklogPart { reader, bytes }), end) in self.parts.iter().zip(ends) {

@@ -89,6 +89,11 @@ impl Matcher {
         Matcher::new(log, at.unwrap_or(Alignment { cursor, ..Alignment::default() }), rule)
     }
 
+    /// Treats every record without a match as possibly stored, whenever it has arrived.
+    pub fn distrust_times(&mut self) {
+        self.log.distrust_times();
+    }
+
     /// Returns the state that lets another matcher continue.
     pub fn alignment(&self) -> &Alignment {
         &self.at

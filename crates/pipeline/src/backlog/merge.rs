@@ -106,18 +106,25 @@ impl Merging {
     /// doubtful that only the log can prove to be new.
     pub(super) fn plan(&self, pass: &mut Pass, end: Offset, holding: &Holding, spec: &Spec) -> Box<ConnectionMerge> {
         let (reader, head) = (pass.key.reader, pass.at.offset.bytes);
+        let has_skipped_holder = !pass.is_own && !holding.token.directly_follows(reader);
+        // An even earlier holder may have stored such entries, for example those of an adopted reader. The time from which
+        // the log is complete has passed through the clock of the holder in between, so it cannot rule that out.
+        let predates_log = has_skipped_holder && pass.at.offset < pass.doubtful_before;
         if !pass.is_own {
             // The reader's connection has overlapped with its successor's, even if the flow was handed over in order.
             pass.doubtful_arrivals = holding.reading_since.map(|since| since..i64::MAX);
-            if !holding.token.directly_follows(reader) {
-                pass.doubtful_before = end;
-            }
+        }
+        if has_skipped_holder {
+            pass.doubtful_before = end;
         }
         let earlier =
             self.readers.iter().find(|(known, offset, _)| *known == reader && *offset <= head).map(|it| it.2.clone());
         let (waiting, alignment) =
             (BacklogPart { reader, bytes: head..end.bytes }, earlier.as_ref().map(|it| it.alignment.clone()));
-        let matcher = Matcher::of(&self.log, &waiting, pass.is_own, alignment, RepeatRule::of(spec));
+        let mut matcher = Matcher::of(&self.log, &waiting, pass.is_own, alignment, RepeatRule::of(spec));
+        if predates_log {
+            matcher.distrust_times();
+        }
         let mut merge = ConnectionMerge::new(spec);
         merge.match_with(matcher, earlier, pass.is_open, pass.is_late);
         if let Some(takeover) = self.takeover.filter(|it| it.key == pass.key) {

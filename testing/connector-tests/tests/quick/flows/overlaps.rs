@@ -476,6 +476,34 @@ async fn a_backlog_received_late_from_a_frozen_holder_creates_no_duplicates() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_adopted_backlog_is_not_stored_again_after_a_holder_whose_clock_was_ahead() {
+    let (database, first, second) = after_storing(&document(Repeats::Position), "1").await;
+    second.warm_up("1", false).await;
+    first.cut_off();
+    first.send("2 3").await;
+    second.send("2 3 4").await;
+    advance(1100).await;
+    first.stop().await;
+    // The second holder never reaches the sink. By the third one's clock, the last write was 20 minutes ago.
+    second.adopt(Coverage::Unknown);
+    advance(10_000).await;
+    database.last_write.fetch_sub(20 * 60_000, Ordering::Relaxed);
+    let (mut third, mut fourth) = (HoldingNode::new(&database, 3), HoldingNode::new(&database, 4));
+    third.announce_to(&fourth);
+    third.run().await;
+    fourth.warm_up("", false).await;
+    third.send("9").await;
+    fourth.send("9").await;
+    advance(4000).await;
+    third.stop().await;
+    fourth.adopt(Coverage::Unknown);
+    fourth.run().await;
+    fourth.receive_from(&second).await;
+    advance(4000).await;
+    assert_eq!((&*database.rows(), database.model.rejected().len()), ("1 2 3 9", 4));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lagging_connection_does_not_duplicate_backlog_records_after_a_restart() {
     let (database, old, mut new) = after_storing(&document(Repeats::Position), "1 2").await;
     new.warm_up("1 2 3", true).await;
