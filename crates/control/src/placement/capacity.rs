@@ -144,6 +144,8 @@ pub(crate) fn divert<'p, 'v>(
             (m.to, m.to_session, has_changed) = (node.name.clone(), node.session, true);
         }
     }
+    // The moves for balance have counted the diverted flows against their planned targets.
+    moves.retain(|m| !has_changed || !matches!(m.why, Why::Balance { .. }));
     has_changed
 }
 
