@@ -328,7 +328,7 @@ impl Repeats {
             Match::None => self.classify_unknown_position(mark, is_highest, is_live),
         };
         let novelty = if found == Match::Record { by_order } else { self.weigh(by_order, mark, is_highest, proof) };
-        // A record that only shares the position of its predecessor in a replay is no evidence against the declared order.
+        // A record that only shares the position of its predecessor in a replay is no evidence against the order.
         let is_explained = by_order == DOUBTFUL && has_position_of_previous && !is_live && !self.history.covers(mark);
         let has_fallen = self.is_stream() && (novelty == DOUBTFUL && !is_explained || novelty == LATE && !is_highest);
         if has_fallen || is_last {

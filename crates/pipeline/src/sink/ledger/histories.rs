@@ -38,7 +38,8 @@ struct HistoryRead {
 }
 
 impl Ledger {
-    /// Reads the flow's gaps, including all that were written before this call. `archive` must belong to this ledger's database.
+    /// Reads the flow's gaps, including all that were written before this call. `archive` must belong to this
+    /// ledger's database.
     pub(crate) fn history(
         &self,
         flow: &FlowId,
