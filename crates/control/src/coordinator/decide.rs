@@ -354,6 +354,7 @@ impl<'a> Writer<'a> {
 /// - The flows of unresponsive holders have been reassigned. This frees capacity that other flows may be waiting for.
 /// - Earlier moves have been written and acknowledged, or have timed out. A plan that assumes an unconfirmed move would
 ///   have to be undone if that move failed.
+/// - The node has received the flows that the plan [brings to it](relays). It may not be overloaded until then.
 ///
 /// A move that frees capacity for an unassigned flow does not wait for these conditions.
 fn planned_leaves(inputs: &Inputs<'_>, fitting: &Fitting<'_>, cases: &Cases<'_>) -> Decision {
@@ -366,14 +367,16 @@ fn planned_leaves(inputs: &Inputs<'_>, fitting: &Fitting<'_>, cases: &Cases<'_>)
     let waited_for: BTreeSet<&NodeName> = fitting.later.iter().filter(|m| m.from.is_none()).map(|m| &m.to).collect();
     let mut moves = MovesInFlight::count(inputs.cluster_state, cases);
     let (mut writes, mut over_limit) = (Vec::new(), Vec::new());
-    for planned in &fitting.now {
-        let (Some(from), Some(case)) = (&planned.from, cases.get(&planned.flow)) else { continue };
-        let balances = matches!(planned.why, Why::Balance { .. });
-        if balances && !may_rebalance && !waited_for.contains(from) {
-            continue;
-        }
+    let possible = Vec::from_iter(fitting.now.iter().filter_map(|planned| {
+        let (from, case) = (planned.from.as_ref()?, cases.get(&planned.flow)?);
         // The move would drop the standby and its records. The holder hands the flow over to that standby first.
-        if case.records.standby_with_records(inputs.cluster_state).is_some_and(|standby| standby.node != planned.to) {
+        let standby = case.records.standby_with_records(inputs.cluster_state);
+        standby.is_none_or(|standby| standby.node == planned.to).then_some((planned, from, case))
+    }));
+    let relays = relays(possible.iter().map(|(planned, from, _)| (*from, &planned.to)));
+    for (planned, from, case) in possible {
+        let balances = matches!(planned.why, Why::Balance { .. });
+        if balances && (!may_rebalance || relays.contains(from)) && !waited_for.contains(from) {
             continue;
         }
         let overlaps = case.records.can_overlap(planned.why == Why::Requested);
@@ -401,6 +404,13 @@ fn planned_leaves(inputs: &Inputs<'_>, fitting: &Fitting<'_>, cases: &Cases<'_>)
     }
     let deferred = over_limit.into_iter().filter_map(|(case, planned)| leave(&case.records, planned)).collect();
     Decision { writes, deferred }
+}
+
+/// Returns the nodes that receive a flow from a node that receives none, given the source and the target of each move.
+/// Nodes that only exchange flows with each other are left out, because they would wait forever.
+fn relays<'m>(moves: impl Iterator<Item = (&'m NodeName, &'m NodeName)> + Clone) -> BTreeSet<&'m NodeName> {
+    let targets: BTreeSet<&NodeName> = moves.clone().map(|(_, to)| to).collect();
+    moves.filter(|(from, _)| !targets.contains(from)).map(|(_, to)| to).collect()
 }
 
 /// Builds the write that starts a planned move. If the flow can overlap, the target becomes its second reader.
