@@ -1,9 +1,10 @@
 //! Verifies JSON Web Tokens with the public keys in a JSON Web Key Set.
 
+mod secp256k1;
+
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use jsonwebtoken::{
-    Algorithm, AlgorithmFamily, DecodingKey, Validation,
-    dangerous::insecure_decode_claims,
-    errors::ErrorKind,
+    Algorithm, AlgorithmFamily, DecodingKey,
     jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse},
 };
 use serde::{Deserialize, de::DeserializeOwned};
@@ -11,13 +12,35 @@ use serde_json::{Value, json};
 use tenure_control::control_plane::registry::check_id;
 use tenure_net::signatures;
 
+use self::secp256k1::Secp256k1Key;
+
 /// Maximum size of a token, which is parsed before its sender is known.
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 /// The tolerated difference between the clocks of the token's issuer and this server.
-const CLOCK_SKEW_SECONDS: u64 = 30;
+const CLOCK_SKEW_SECONDS: f64 = 30.0;
 
 /// The public signature keys of a key set. There is at least one.
-pub(crate) struct KeySet(Vec<(Jwk, DecodingKey)>);
+pub(crate) struct KeySet(Vec<PublicKey>);
+
+enum PublicKey {
+    Common(Box<Jwk>, DecodingKey),
+    Secp256k1(Secp256k1Key),
+}
+
+/// A JSON Web Token whose signature has not been verified.
+pub(crate) struct UnverifiedToken<'t> {
+    pub(crate) header: Header,
+    /// The part of the token that is signed.
+    pub(crate) message: &'t str,
+    claims: &'t str,
+    pub(crate) signature: &'t str,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Header {
+    alg: String,
+    pub(crate) kid: Option<String>,
+}
 
 /// The issuer and the audience that a token must have.
 #[derive(Clone, Copy)]
@@ -44,17 +67,21 @@ impl KeySet {
     /// Reads a key set. Keys for other purposes and of unsupported types are ignored, as RFC 7517 requires.
     pub(crate) fn parse(document: &Value) -> Result<KeySet, String> {
         let keys = document["keys"].as_array().ok_or("a key set must be an object with a list named `keys`")?;
-        let keys = keys.iter().filter_map(|key| Jwk::deserialize(key).ok()).filter(verifies_signatures);
-        let keys: Vec<_> = keys.filter_map(|jwk| DecodingKey::from_jwk(&jwk).ok().map(|key| (jwk, key))).collect();
+        let keys = Vec::from_iter(keys.iter().filter_map(PublicKey::parse));
         if keys.is_empty() {
-            return Err("the key set has no public signature key of type RSA, P-256, P-384 or Ed25519".to_owned());
+            let types = "RSA, P-256, P-384, secp256k1 or Ed25519";
+            return Err(format!("the key set has no public signature key of type {types}"));
         }
         Ok(KeySet(keys))
     }
 
     /// Returns the key set as JSON, without any private parts that the original document had.
     pub(crate) fn to_json(&self) -> Value {
-        json!({ "keys": self.0.iter().map(|(jwk, _)| jwk).collect::<Vec<_>>() })
+        let keys = self.0.iter().map(|key| match key {
+            PublicKey::Common(jwk, _) => json!(jwk),
+            PublicKey::Secp256k1(key) => key.to_json(),
+        });
+        json!({ "keys": Vec::from_iter(keys) })
     }
 
     /// Verifies the signature and the claims of a token, and returns its subject.
@@ -69,48 +96,110 @@ impl KeySet {
         required: RequiredClaims<'_>,
         names: &[&str],
     ) -> Result<T, TokenError> {
-        signatures::install();
-        let (algorithm, key_id) = header(token).map_err(TokenError::Invalid)?;
-        let mut validation = Validation::new(algorithm);
-        (validation.leeway, validation.validate_nbf) = (CLOCK_SKEW_SECONDS, true);
-        validation.set_required_spec_claims(names);
-        validation.set_audience(&[required.audience]);
-        validation.iss = required.issuer.map(|issuer| [issuer.to_owned()].into());
-        let candidates = self.0.iter().filter(|(jwk, key)| {
-            key.family() == algorithm.family()
-                && (key_id.is_none() || jwk.common.key_id == key_id)
-                && jwk.common.key_algorithm.is_none_or(|only| only == algorithm.into())
-        });
-        for (_, key) in candidates {
-            match jsonwebtoken::decode::<T>(token, key, &validation) {
-                Ok(verified) => return Ok(verified.claims),
-                Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => (),
-                Err(error) => return Err(TokenError::Invalid(describe(error.kind(), required))),
-            }
+        let token = signed_with_key(token).map_err(TokenError::Invalid)?;
+        if !self.0.iter().any(|key| key.has_signed(&token)) {
+            return Err(TokenError::NoKey);
         }
-        Err(TokenError::NoKey)
+        let valid = token.claims().ok_or(MALFORMED.to_owned()).and_then(|claims| {
+            check_claims(&claims, required, names)?;
+            T::deserialize(claims).map_err(|_| MALFORMED.to_owned())
+        });
+        valid.map_err(TokenError::Invalid)
     }
+}
+
+impl PublicKey {
+    fn parse(key: &Value) -> Option<PublicKey> {
+        if let Some(key) = Secp256k1Key::parse(key) {
+            return Some(PublicKey::Secp256k1(key));
+        }
+        let jwk = Jwk::deserialize(key).ok().filter(verifies_signatures)?;
+        DecodingKey::from_jwk(&jwk).ok().map(|key| PublicKey::Common(Box::new(jwk), key))
+    }
+
+    fn has_signed(&self, token: &UnverifiedToken<'_>) -> bool {
+        let is_named = |id: &Option<String>| token.header.kid.is_none() || *id == token.header.kid;
+        let (jwk, key) = match self {
+            PublicKey::Secp256k1(key) => return is_named(&key.id) && key.has_signed(token),
+            PublicKey::Common(jwk, key) => (jwk, key),
+        };
+        let Ok(algorithm) = token.header.alg.parse::<Algorithm>() else { return false };
+        signatures::install();
+        is_named(&jwk.common.key_id)
+            && key.family() == algorithm.family()
+            && jwk.common.key_algorithm.is_none_or(|only| only == algorithm.into())
+            && jsonwebtoken::crypto::verify(token.signature, token.message.as_bytes(), key, algorithm).unwrap_or(false)
+    }
+}
+
+impl<'t> UnverifiedToken<'t> {
+    pub(crate) fn parse(token: &'t str) -> Option<UnverifiedToken<'t>> {
+        let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= MAX_TOKEN_BYTES)?;
+        let (header, claims) = signed.split_once('.')?;
+        Some(UnverifiedToken { header: decoded(header)?, message: signed, claims, signature })
+    }
+
+    pub(crate) fn claims<T: DeserializeOwned>(&self) -> Option<T> {
+        decoded(self.claims)
+    }
+}
+
+fn decoded<T: DeserializeOwned>(part: &str) -> Option<T> {
+    serde_json::from_slice(&BASE64.decode(part).ok()?).ok()
 }
 
 /// Checks the form of a token and returns the subject that it claims, without verifying the signature. Use the subject
 /// only to choose the keys.
 pub(crate) fn claimed_subject(token: &str) -> Result<String, String> {
-    header(token)?;
-    subject(insecure_decode_claims(token).map_err(|_| MALFORMED)?)
+    subject(signed_with_key(token)?.claims().ok_or(MALFORMED)?)
 }
 
 const MALFORMED: &str = "the token is not a valid signed JSON Web Token";
 
-/// Returns the token's algorithm and key ID.
-fn header(token: &str) -> Result<(Algorithm, Option<String>), String> {
+/// Parses a token that must be signed with a private key.
+fn signed_with_key(token: &str) -> Result<UnverifiedToken<'_>, String> {
     if token.len() > MAX_TOKEN_BYTES {
         return Err(format!("the token is larger than {} KiB", MAX_TOKEN_BYTES / 1024));
     }
-    let header = jsonwebtoken::decode_header(token).map_err(|_| MALFORMED)?;
-    if header.alg.family() == AlgorithmFamily::Hmac {
-        return Err("the token is signed with a shared secret; sign it with an RSA, ECDSA or Ed25519 key".to_owned());
+    let token = UnverifiedToken::parse(token).ok_or(MALFORMED)?;
+    match token.header.alg.parse::<Algorithm>().map(|algorithm| algorithm.family()) {
+        Ok(AlgorithmFamily::Hmac) => {
+            Err("the token is signed with a shared secret; sign it with an RSA, ECDSA or Ed25519 key".to_owned())
+        }
+        Err(_) if token.header.alg != secp256k1::ALGORITHM => Err(MALFORMED.to_owned()),
+        Ok(_) | Err(_) => Ok(token),
     }
-    Ok((header.alg, header.kid))
+}
+
+/// Checks the registered claims of RFC 7519. `jsonwebtoken` does that only for the algorithms that it knows.
+fn check_claims(claims: &Value, required: RequiredClaims<'_>, names: &[&str]) -> Result<(), String> {
+    let is_valid = |name: &str| match (name, &claims[name]) {
+        (_, Value::Null) => !names.contains(&name),
+        ("exp" | "nbf", value) => value.is_number(),
+        ("aud" | "iss", Value::Array(list)) => list.iter().all(Value::is_string),
+        (_, value) => value.is_string(),
+    };
+    if let Some(name) = ["exp", "nbf", "sub", "iss", "aud"].into_iter().find(|name| !is_valid(name)) {
+        return Err(format!("the token has no valid `{name}` claim"));
+    }
+    let includes = |name: &str, wanted: &str| match &claims[name] {
+        Value::Array(list) => list.iter().any(|item| item == wanted),
+        value => value == wanted,
+    };
+    let now = jsonwebtoken::get_current_timestamp() as f64;
+    match required.issuer {
+        _ if claims["exp"].as_f64().is_some_and(|end| end < now - CLOCK_SKEW_SECONDS) => {
+            Err("the token has expired".to_owned())
+        }
+        _ if claims["nbf"].as_f64().is_some_and(|start| start > now + CLOCK_SKEW_SECONDS) => {
+            Err("the token is not valid yet; check the clocks".to_owned())
+        }
+        Some(issuer) if !includes("iss", issuer) => Err(format!("the token's `iss` claim must be {issuer:?}")),
+        _ if !includes("aud", required.audience) => {
+            Err(format!("the token's `aud` claim must include {:?}", required.audience))
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn subject(claims: Claims) -> Result<String, String> {
@@ -129,21 +218,6 @@ fn verifies_signatures(jwk: &Jwk) -> bool {
     is_supported
         && jwk.common.public_key_use.as_ref().is_none_or(|purpose| *purpose == PublicKeyUse::Signature)
         && jwk.common.key_operations.as_ref().is_none_or(|operations| operations.contains(&KeyOperations::Verify))
-}
-
-fn describe(error: &ErrorKind, required: RequiredClaims<'_>) -> String {
-    match error {
-        ErrorKind::ExpiredSignature => "the token has expired".to_owned(),
-        ErrorKind::ImmatureSignature => "the token is not valid yet; check the clocks".to_owned(),
-        ErrorKind::InvalidAudience => format!("the token's `aud` claim must include {:?}", required.audience),
-        ErrorKind::InvalidIssuer => {
-            format!("the token's `iss` claim must be {:?}", required.issuer.unwrap_or_default())
-        }
-        ErrorKind::MissingRequiredClaim(claim) | ErrorKind::InvalidClaimFormat(claim) => {
-            format!("the token has no valid `{claim}` claim")
-        }
-        _ => MALFORMED.to_owned(),
-    }
 }
 
 #[cfg(test)]

@@ -82,11 +82,15 @@ impl PullGateway {
         let fetch = async {
             let url = did::document_url(consumer, self.config.tokens.did_over_http).ok_or("the DID is not valid")?;
             let request = Request::get(url).body(Bytes::new()).map_err(|error| error.to_string())?;
-            did::keys(consumer, &self.documents.document(request).await?)
+            self.documents.document(request).await
         };
-        fetch.await.map_err(|why: String| {
+        let document = fetch.await.map_err(|why: String| {
             info!(%flow, consumer, why, "cannot read the consumer's DID document; its token is not renewed");
             unavailable(format!("cannot read the DID document of {consumer}"))
+        })?;
+        did::keys(consumer, &document).map_err(|why| {
+            let why = format!("the DID document of {consumer} is not usable: {why}");
+            Refusal(StatusCode::UNAUTHORIZED, "invalid_client", why)
         })
     }
 }

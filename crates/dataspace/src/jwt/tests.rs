@@ -52,6 +52,18 @@ fn rsa_signatures_are_verified_even_if_the_modulus_starts_with_a_zero_byte() {
     }
 }
 
+/// The tokens were signed with OpenSSL. They have the lower and the higher form of a signature.
+#[test]
+fn es256k_signatures_are_verified_in_both_forms() {
+    let file: Value = serde_json::from_str(include_str!("es256k_tokens.json")).unwrap();
+    let stored = KeySet::parse(&json!({ "keys": [file["key"]] })).unwrap().to_json();
+    let tokens: [String; 2] = serde_json::from_value(file["tokens"].clone()).unwrap();
+    for token in tokens {
+        assert_eq!(verify(&[stored["keys"][0].clone()], &token), Ok("a".to_owned()));
+        assert_eq!(verify(&[file["other_key"].clone(), jwk(1)], &token), Err(TokenError::NoKey));
+    }
+}
+
 #[test]
 fn ecdsa_signatures_are_verified() {
     for (algorithm, curve, signing) in [
