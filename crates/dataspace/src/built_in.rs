@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use tenure_control::transfer::{
+    CATENA_X_RELEASE,
     address::HTTP_PULL_PROFILE,
     gateway::{Gateway, Participants},
     profile::{Profile, TransferDirection},
@@ -31,8 +32,14 @@ impl<E: Environment> TransferBuilder<'_, E> {
         for (field, url) in asset.urls() {
             self.check_address(field, url).await?;
         }
-        let renewal = if name == HTTP_PULL_PROFILE { Some(self.participants(request).await?) } else { None };
-        let gateway = Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal };
+        let renewal = match direction {
+            TransferDirection::Pull if name == HTTP_PULL_PROFILE => Some(self.participants(request).await?),
+            TransferDirection::Pull => self.catena_x_participants(request).await?,
+            TransferDirection::Push => None,
+        };
+        let is_catena_x = renewal.is_some() && name != HTTP_PULL_PROFILE;
+        let gateway =
+            Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal, is_catena_x };
 
         let (mut source, params) = asset.source(self.config, self.environment).await?;
         if let Some(number) = &request.partner_number {
@@ -44,12 +51,25 @@ impl<E: Environment> TransferBuilder<'_, E> {
         Ok((profile, (direction == TransferDirection::Pull).then_some(gateway)))
     }
 
-    /// Returns the participants of a transfer whose tokens expire, and checks that the consumer's keys may be fetched.
+    /// Returns the participants of an `HttpData-PULL` transfer if its tokens expire. They do not during an upgrade, because
+    /// the older servers would refuse them.
+    async fn catena_x_participants(&self, request: &TransferRequest<'_>) -> Result<Option<Participants>, String> {
+        let expires = !self.config.tokens.permanent && !self.environment.has_node_before(CATENA_X_RELEASE);
+        let Some(consumer) = request.consumer_did.as_deref().filter(|_| expires) else { return Ok(None) };
+        let url = did::document_url(consumer, self.config.tokens.did_over_http);
+        let url = url.ok_or("the consumer's did:web identifier is not valid")?;
+        let fix = "if consumers do not renew their tokens, set dps.tokens.permanent = true";
+        self.check_address("the consumer's DID document", &url).await.map_err(|why| format!("{why}; {fix}"))?;
+        let provider = request.participant.filter(|id| !id.is_empty()).unwrap_or(consumer);
+        Ok(Some(Participants { provider: provider.to_owned(), consumer: consumer.to_owned() }))
+    }
+
+    /// Returns the participants of a transfer with the standard profile, and checks that the consumer's keys may be fetched.
     async fn participants(&self, request: &TransferRequest<'_>) -> Result<Participants, String> {
         let provider = request.participant.filter(|id| !id.is_empty()).ok_or("participantId is missing")?;
         let url = did::document_url(request.counterparty, self.config.tokens.did_over_http).ok_or(
             "counterPartyId must be a did:web identifier, because the consumer renews its tokens with a key in that \
-             identifier's document; the profile HttpData-PULL has tokens that do not expire",
+             identifier's document; for other consumers, HttpData-PULL has tokens that do not expire",
         )?;
         self.check_address("counterPartyId", &url).await?;
         Ok(Participants { provider: provider.to_owned(), consumer: request.counterparty.to_owned() })

@@ -176,6 +176,7 @@ impl DataPlane {
                 counterparty: message.required(&["counterPartyId"])?,
                 participant: message.text(&["participantId"]).ok().flatten(),
                 partner_number: message.partner_number()?,
+                consumer_did: message.consumer_did(),
                 asset_type: None,
                 asset: message.object("metadata", "metadata.")?.unwrap_or_else(no_metadata),
                 destination: if provides { message.data_address()? } else { None },

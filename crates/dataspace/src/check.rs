@@ -152,6 +152,7 @@ impl AssetChecker<'_> {
             counterparty: "consumer",
             participant: None,
             partner_number: None,
+            consumer_did: None,
             asset_type: None,
             asset: asset.sent_with(api).cloned().unwrap_or_else(|| Message { place, ..Message::default() }),
             destination: is_push.then_some(destination),

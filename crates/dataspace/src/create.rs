@@ -35,6 +35,8 @@ pub(crate) struct TransferRequest<'m> {
     pub(crate) participant: Option<&'m str>,
     /// The consumer's business partner number, if the message has it.
     pub(crate) partner_number: Option<String>,
+    /// The consumer's `did:web` identifier, if the message has one.
+    pub(crate) consumer_did: Option<String>,
     /// The type of the asset's data address, if the message has it outside the address's properties.
     pub(crate) asset_type: Option<&'m str>,
     /// The asset's metadata, or the properties of its data address.

@@ -24,15 +24,13 @@ use crate::{
     create::TransferRequest,
     data_address::DataAddress,
     message::{EDC_NAMESPACE, Message, hashed, local},
-    own_endpoint::OwnEndpoint,
+    own_endpoint::{HTTP_ENDPOINT_TYPE, OwnEndpoint},
     plane::DataPlane,
     problems::{bad_message, no_such_route},
 };
 
 /// The namespace of data addresses in EDC 0.15 and earlier.
 const DSPACE_V0_8: &str = "https://w3id.org/dspace/v0.8/";
-/// The type of an endpoint reference.
-const HTTP_ENDPOINT_TYPE: &str = "https://w3id.org/idsa/v4.1/HTTP";
 
 impl DataPlane {
     /// Handles a request. `path` holds the segments after `/v1/dataflows`.
@@ -109,6 +107,7 @@ impl DataPlane {
                 counterparty: message.required(&["participantId"])?,
                 participant: None,
                 partner_number: message.partner_number()?,
+                consumer_did: message.consumer_did(),
                 asset_type: source.text(&["endpointType"]).ok().flatten(),
                 asset: source.endpoint_properties("sourceDataAddress: ")?,
                 destination: destination.transpose()?,
@@ -153,17 +152,14 @@ fn address_namespace(message: &Message) -> &str {
 fn started(endpoint: Option<OwnEndpoint>, namespace: &str) -> Response {
     let context = json!({ "@vocab": EDC_NAMESPACE, "dspace": namespace });
     let mut response = json!({ "@context": context, "@type": "DataFlowResponseMessage", "provisioning": false });
-    if let Some(OwnEndpoint { url, properties }) = endpoint {
-        let property = |(name, value): (&str, String)| -> Value {
-            let name = format!("{EDC_NAMESPACE}{name}");
+    if let Some(endpoint) = endpoint {
+        let property = |(name, value): (String, String)| -> Value {
             json!({ "@type": "dspace:EndpointProperty", "dspace:name": name, "dspace:value": value })
         };
-        let properties =
-            [("endpoint", url), ("endpointType", HTTP_ENDPOINT_TYPE.to_owned())].into_iter().chain(properties);
         response["dataAddress"] = json!({
             "@type": "dspace:DataAddress",
             "dspace:endpointType": HTTP_ENDPOINT_TYPE,
-            "dspace:endpointProperties": Vec::from_iter(properties.map(property)),
+            "dspace:endpointProperties": Vec::from_iter(endpoint.with_full_names().map(property)),
         });
     }
     Json(response).into_response()

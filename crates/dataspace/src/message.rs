@@ -9,6 +9,8 @@ use tenure_document::id::FlowId;
 const MAX_TEXT_BYTES: usize = 16 * 1024;
 /// The namespace of EDC's own names.
 pub(crate) const EDC_NAMESPACE: &str = "https://w3id.org/edc/v0.0.1/ns/";
+/// The namespace of the properties with which Tractus-X renews a token.
+pub(crate) const TRACTUS_X_NAMESPACE: &str = "https://w3id.org/tractusx/auth/";
 const PARTNER_NUMBER_PROPERTY: &str = "https://w3id.org/catenax/credentials/bpn";
 
 /// A JSON object, with its path within the message for use in errors.
@@ -68,6 +70,14 @@ impl Message {
     pub(crate) fn partner_number(&self) -> Result<Option<String>, String> {
         let properties = self.object("properties", "properties: ").ok().flatten().unwrap_or_default();
         Ok(properties.given(PARTNER_NUMBER_PROPERTY)?.map(str::to_owned))
+    }
+
+    /// Returns the consumer's `did:web` identifier. With the older API, only a Tractus-X control plane names it.
+    pub(crate) fn consumer_did(&self) -> Option<String> {
+        let properties = self.object("properties", "").ok().flatten().unwrap_or_default();
+        let audience = format!("{TRACTUS_X_NAMESPACE}audience");
+        let named = [properties.text(&[&audience, "tx-auth:audience"]), self.text(&["counterPartyId"])];
+        named.into_iter().flatten().flatten().find(|id| id.starts_with("did:web:")).map(str::to_owned)
     }
 
     pub(crate) fn object(&self, name: &str, place: &'static str) -> Result<Option<Message>, String> {

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tenure_config::DpsConfig;
-use tenure_document::flow::spec::Secret;
+use tenure_document::{flow::spec::Secret, release::Release};
 use tenure_node::backend::TransferBackend;
 
 use crate::{
@@ -30,6 +30,11 @@ impl Environment for DataPlane {
         let mut addresses =
             known.records().nodes.values().flat_map(|node| node.value.peer.iter().chain([&node.value.api]));
         addresses.any(|address| address.ends_with(&end))
+    }
+
+    fn has_node_before(&self, release: Release) -> bool {
+        let known = self.backend.read_model().snapshot();
+        known.records().nodes.values().any(|node| Release::of(&node.value.version) < release)
     }
 
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {

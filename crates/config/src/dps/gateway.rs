@@ -29,6 +29,8 @@ pub struct TokenSettings {
     ttl: Option<Span>,
     /// Whether the DID documents of consumers are fetched over plain HTTP, as in test dataspaces.
     pub did_over_http: bool,
+    /// Whether `HttpData-PULL` issues tokens that never expire even to consumers that have a DID.
+    pub permanent: bool,
     key: Option<Secret>,
     key_id: Option<String>,
 }

@@ -3,9 +3,12 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use tenure_document::{base_url::BaseUrl, flow::Reason, id::Revision};
+use tenure_document::{base_url::BaseUrl, flow::Reason, id::Revision, release::Release};
 
 use super::Flow;
+
+/// The first release whose nodes understand the tokens of Catena-X.
+pub const CATENA_X_RELEASE: Release = Release(0, 5, 0);
 
 /// The states of a transfer, as defined by the Data Plane Signaling protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -126,12 +129,16 @@ pub struct Gateway {
     pub is_transparent: bool,
     /// Present if the consumer's tokens expire. Only the consumer named here may renew them.
     pub renewal: Option<Participants>,
+    /// True if the tokens and their address have the form of the Catena-X standard CX-0018. This requires `renewal`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_catena_x: bool,
 }
 
 /// The decentralised identifiers (DIDs) of the two sides of a transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Participants {
-    /// The provider, which is the audience of a request for a new token.
+    /// The provider, which is the audience of a request for a new token. The older API does not name the provider, so
+    /// the consumer's DID takes its place, as in Tractus-X.
     pub provider: String,
     /// The consumer, which signs that request.
     pub consumer: String,
@@ -160,6 +167,14 @@ pub struct GatewayRecord {
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+impl Transfer {
+    /// Returns the oldest release that handles this transfer correctly. Any release can keep one that has ended.
+    pub(super) fn needs(&self) -> Release {
+        let is_new = self.gateway.as_ref().is_some_and(|gateway| gateway.is_catena_x);
+        if is_new && !self.notified { CATENA_X_RELEASE } else { Release::default() }
+    }
 }
 
 impl Flow {

@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_config::LocalDpsConfig;
-use tenure_document::flow::spec::Secret;
+use tenure_document::{flow::spec::Secret, release::Release};
 use tokio::sync::OnceCell;
 
 use crate::builder::{self, Environment};
@@ -51,6 +51,10 @@ impl<'a> LocalMachine<'a> {
 impl Environment for LocalMachine<'_> {
     fn is_node_port(&self, port: u16) -> bool {
         self.settings.is_some_and(|settings| settings.node_ports.contains(&port))
+    }
+
+    fn has_node_before(&self, _: Release) -> bool {
+        false
     }
 
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {

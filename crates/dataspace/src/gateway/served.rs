@@ -150,7 +150,7 @@ impl PullGateway {
             access.check_source(&document).and_then(|()| AssetSource::of(&document, &http))
         });
         let source = source.await.map_err(|error| Reason::new(Code::SecretMissing, error.to_string()))?;
-        let (signer, loaded_at) = (TokenSigner::new(id, &secret), Instant::now());
+        let (signer, loaded_at) = (TokenSigner::new(id, &secret, &options), Instant::now());
         let mut all = self.transfers.0.write();
         let (meter, places) = match all.get(id) {
             Some(known) => (Arc::clone(&known.meter), Arc::clone(&known.places)),
