@@ -197,7 +197,6 @@ pub(crate) fn news_seeds() -> Vec<Vec<u8>> {
         rates: Rates { bytes_per_second: 1.5, bytes: 7, ..Rates::default() },
         last_record_age_ms: Some(5),
         open_for_ms: Some(60_000),
-        is_between_requests: false,
         lag: None,
         data: None,
         position: None,

@@ -99,7 +99,6 @@ fn flow_report(flow: &str, stage: HolderStage, reason: Option<Reason>) -> FlowRe
         rates: Rates { records_per_second: 5.0, ..Rates::default() },
         last_record_age_ms: Some(10),
         open_for_ms: None,
-        is_between_requests: false,
         lag: Some(7),
         position: None,
         data: None,

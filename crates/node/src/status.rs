@@ -110,10 +110,6 @@ pub struct FlowReport {
     /// Milliseconds since the source of the current run was opened, at the time of the report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_for_ms: Option<u64>,
-    /// Whether the source has read a complete response, and waits to send the next request. It is set only for a flow
-    /// with a renewable token.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_between_requests: bool,
     /// The feed's position as stored in the sink, if the feed has positions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
@@ -384,7 +380,6 @@ mod tests {
             rates: Rates::default(),
             last_record_age_ms: Some(5),
             open_for_ms: None,
-            is_between_requests: false,
             position: None,
             lag: None,
             data: None,

@@ -81,6 +81,7 @@ impl Connectors {
         on_phase: OnPhase,
     ) -> BoxFuture<'static, Exit> {
         let (opener, world, memory) = (self.opener.clone(), self.world.clone(), self.memory.clone());
+        self.replace_token(&spec.id, spec.has_renewable_token().then(|| Arc::clone(&spec)));
         let feed = self.live_feeds.as_ref().and_then(|feeds| feeds.prepare(&grant, &spec));
         // Use `then` to save memory. An async block would keep a second copy of the captured values for as long as the
         // flow runs.
@@ -98,6 +99,11 @@ impl Connectors {
             Err(reason) => ready(Exit::Failed(reason)).boxed(),
         });
         Box::pin(flow)
+    }
+
+    /// See [`Opener::replace_token`].
+    pub fn replace_token(&self, flow: &FlowId, latest: Option<Arc<Spec>>) {
+        self.opener.replace_token(flow, latest);
     }
 
     /// Returns a task that finds the quiet flows whose databases have lost commits, and ends their pipelines. It must run

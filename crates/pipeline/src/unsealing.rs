@@ -1,10 +1,11 @@
 //! Decrypts sealed secrets as late as possible, when a source or sink is opened. Status reports never hold the
 //! plaintext, and a pipeline holds it only to redact it.
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tenure_codec::record::Position;
 use tenure_document::{
     flow::{
@@ -27,12 +28,21 @@ use crate::{
 pub struct Unsealing<T> {
     inner: Arc<T>,
     keys: Arc<dyn KeySource>,
+    /// The latest documents of the flows that have a renewable token.
+    renewed: Mutex<HashMap<FlowId, Arc<Spec>>>,
 }
 
 impl<T> Unsealing<T> {
     /// Wraps `inner`, using `keys` to decrypt secrets.
     pub fn wrap(inner: T, keys: Arc<dyn KeySource>) -> Arc<Unsealing<T>> {
-        Arc::new(Unsealing { inner: Arc::new(inner), keys })
+        Arc::new(Unsealing { inner: Arc::new(inner), keys, renewed: Mutex::default() })
+    }
+
+    /// Returns the document with its latest token. A token is never combined with an earlier address.
+    fn with_latest_token(&self, spec: &Arc<Spec>) -> Arc<Spec> {
+        let latest = spec.has_renewable_token().then(|| self.renewed.lock().get(&spec.id).cloned()).flatten();
+        let is_same = |latest: &Arc<Spec>| spec.with_tokens_of(latest).is_some_and(|it| !it.needs_restart(latest));
+        latest.filter(is_same).unwrap_or_else(|| Arc::clone(spec))
     }
 }
 
@@ -69,6 +79,13 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
 
     fn run(&self, pipeline: BoxFuture<'static, Exit>, view: &PipelineView<'_>) -> BoxFuture<'static, Exit> {
         self.inner.run(pipeline, view)
+    }
+
+    fn replace_token(&self, flow: &FlowId, latest: Option<Arc<Spec>>) {
+        match latest {
+            Some(latest) => self.renewed.lock().insert(flow.clone(), latest),
+            None => self.renewed.lock().remove(flow),
+        };
     }
 
     fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
@@ -108,8 +125,8 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         position: Option<&Position>,
         etag: Option<&str>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
-        let (inner, keys, spec, position) = (self.inner.clone(), self.keys.clone(), spec.clone(), position.cloned());
-        let etag = etag.map(str::to_owned);
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), self.with_latest_token(spec));
+        let (position, etag) = (position.cloned(), etag.map(str::to_owned));
         Box::pin(async move {
             inner.open_if_changed(&opened_for_reading(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
         })
@@ -121,7 +138,7 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
     }
 
     fn download(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
-        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), self.with_latest_token(spec));
         Box::pin(async move { inner.download(&opened(spec, &*keys).await?).await })
     }
 }

@@ -61,10 +61,16 @@ impl NodeMachine {
 }
 
 /// Returns true if the inbox entries `a` and `b` describe the same pipeline, so that no restart is needed. The flow's
-/// labels and placement are ignored.
+/// labels, placement and renewable tokens are ignored.
 pub(super) fn same_content(a: &InboxOrder, b: &InboxOrder) -> bool {
+    let renewed = a.flow.document.with_tokens_of(&b.flow.document);
     (a.flow.restarts, a.flow.origin) == (b.flow.restarts, b.flow.origin)
-        && !a.flow.document.needs_restart(&b.flow.document)
+        && !renewed.as_ref().unwrap_or(&a.flow.document).needs_restart(&b.flow.document)
+}
+
+/// Returns true if `now` has another renewable token than `then`.
+pub(super) fn has_new_token(then: &InboxOrder, now: &InboxOrder) -> bool {
+    then.flow.document.with_tokens_of(&now.flow.document).is_some_and(|renewed| renewed != *then.flow.document)
 }
 
 /// Returns true if a flow that could not continue should be retried. `then` is the coordinator's instruction for the

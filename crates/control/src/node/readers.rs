@@ -15,7 +15,10 @@ pub(super) fn needs_new_reader(reader: &InboxOrder, order: &InboxOrder) -> bool 
     let (old, new) = (&reader.flow, &order.flow);
     // A replay of rejected records and a backfill need only a new writer.
     let is_restarted = old.restarts != new.restarts && new.replay.is_none() && !new.has_backfill_since(old);
-    is_restarted || old.origin != new.origin || !keeps_connection(&old.document, &new.document)
+    let renewed = old.document.with_tokens_of(&new.document);
+    is_restarted
+        || old.origin != new.origin
+        || !keeps_connection(renewed.as_ref().unwrap_or(&old.document), &new.document)
 }
 
 impl NodeMachine {

@@ -14,7 +14,7 @@ use tenure_flow_rules::{
 
 use super::{
     Effect, Local, NodeMachine, RESPONSE_TIMEOUT, STRICT_STUCK_TIMEOUT, STUCK_CHECK_DELAY, STUCK_TIMEOUT, Stage,
-    desired::{DesiredStage, allows_retry, is_strict, same_content},
+    desired::{DesiredStage, allows_retry, has_new_token, is_strict, same_content},
     stage::Fenced,
 };
 use crate::{
@@ -141,6 +141,7 @@ impl NodeMachine {
                 local.failures = 0;
                 self.enqueue(flow, local);
             }
+            Stage::Backoff { order: then, .. } if has_new_token(then, &order) => self.enqueue(flow, local),
             Stage::Running { .. } => self.ensure_up_to_date(now, flow, local, order),
             // Nothing to do yet. Each of these stages ends when a result arrives or a timer fires, and the flow is then
             // reconciled again.
@@ -164,6 +165,9 @@ impl NodeMachine {
             ));
             self.halt(now, flow, local, true);
         } else if same_content(runs, &order) {
+            if has_new_token(runs, &order) {
+                self.out.push(Effect::ReplaceToken(flow.clone(), Arc::clone(&order)));
+            }
             *runs = order;
         } else {
             // Keep the old pipeline running until the start rate limit allows the new one to start. Otherwise, updating

@@ -1,7 +1,6 @@
 //! Decides when the consumer of a pull transfer renews its access token.
 //!
-//! The tokens are sealed in the flow's document, so storing new ones restarts the pipeline. A token is only checked when
-//! a request begins. A response that is being read therefore keeps its token, even after that has expired.
+//! The tokens are sealed in the flow's document. The holder uses a new token for its next request, without a restart.
 //!
 //! No expiry time is stored. A token's age counts from when this coordinator first saw it, so it may be older than it
 //! seems. A provider may also revoke it. The token of a flow whose requests are refused is therefore renewed early.
@@ -12,10 +11,13 @@ use tenure_document::{
     flow::{
         Document, Reason,
         reason::Code,
-        spec::{HasSecrets, HttpSource, Param, REFRESH_URL_PARAM, Secret, Text},
+        spec::{
+            ACCESS_TOKEN_HEADER, HasSecrets, HttpSource, Param, REFRESH_TOKEN_PARAM, REFRESH_URL_PARAM, Secret, Text,
+        },
     },
     id::FlowId,
     moment::Moment,
+    release::Release,
 };
 use tenure_flow_rules::supervisor::{HEALTHY_THRESHOLD, backoff_span};
 
@@ -27,9 +29,8 @@ use crate::{
     store_entry::{Desired, Flow},
 };
 
-const AUTHORIZATION_HEADER: &str = "authorization";
-/// The name of the secret that is the refresh token. The source sends neither this nor the refresh endpoint.
-const REFRESH_TOKEN_PARAM: &str = "dps.refresh_token";
+/// The first release that keeps a flow running when its token is replaced.
+const KEEPS_RUNNING_RELEASE: Release = Release(0, 5, 0);
 /// Maximum time by which a token is renewed ahead of its expiry. A short-lived token is renewed after three quarters of
 /// its lifetime.
 const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(60);
@@ -90,8 +91,8 @@ pub struct ReaderStatus {
     pub stage: HolderStage,
     /// The code of the flow's reason.
     pub code: Option<Code>,
-    /// Whether the flow has read a complete response, and waits to send the next request.
-    pub is_between_requests: bool,
+    /// The holder's release.
+    pub release: Release,
 }
 
 /// The work that is due.
@@ -137,12 +138,9 @@ enum Step {
 enum Need {
     /// The provider refuses the flow's requests, perhaps because of the token.
     Refused,
-    /// The flow will send another request, and loses nothing if it is restarted.
+    /// The flow may send another request at any time.
     NextRequest,
-    /// The flow is reading a stream or a download, and needs no further token for that.
-    Streaming,
-    /// The flow's status is unknown, a restart would cut off a poll, or a new token would not help. A restart could also
-    /// wake a flow that must wait for an operator.
+    /// The flow's status is unknown, the flow is stopping, or its holder would restart it for a new token.
     Nothing,
 }
 
@@ -168,16 +166,14 @@ impl RenewalSchedule {
                 continue;
             }
             let status = observe(id);
-            let need = status.map_or(Need::Nothing, |status| need(document, status));
+            let need = status.map_or(Need::Nothing, need);
             let is_well = need != Need::Refused && status.is_some_and(|status| status.stage == HolderStage::Running);
             if is_well && now.since(token.since) >= HEALTHY_THRESHOLD {
                 token.futile_renewals = 0;
             }
             let update = |flow| TransferUpdate { id: id.clone(), replaces: found.at, flow };
             due.updates.extend(token.update(&found, grant, need).map(update));
-            if in_flight + due.send.len() < MAX_IN_FLIGHT
-                && token.begin_request(now, need, renewal_age(document, grant))
-            {
+            if in_flight + due.send.len() < MAX_IN_FLIGHT && token.begin_request(now, need, renewal_age(grant)) {
                 let (participants, secrets) = (participants.clone(), token.stored.clone());
                 let is_form_in_query = grant.is_form_in_query;
                 due.send.push(RefreshRequest { flow: id.clone(), participants, secrets, is_form_in_query });
@@ -239,11 +235,6 @@ impl TrackedToken {
                 secrets.clone().put(&mut flow.document);
                 return Some(flow);
             }
-            // The flow has recovered without a new token.
-            Step::Valid | Step::Failed { .. } if need == Need::Streaming => {
-                self.step = Step::Valid;
-                None
-            }
             // A former coordinator has no status, and must not overwrite what its successor stores.
             Step::Failed { reason, .. } if need != Need::Nothing => Some(reason.clone()),
             Step::Valid | Step::Requested { .. } | Step::Failed { .. } => return None,
@@ -256,7 +247,7 @@ impl TrackedToken {
         let age = match need {
             Need::Refused => tenure_backoff::delay(EARLY_RENEWAL_DELAY, regular, self.futile_renewals),
             Need::NextRequest => regular,
-            Need::Streaming | Need::Nothing => return false,
+            Need::Nothing => return false,
         };
         let failures = match self.step {
             Step::Valid if now.since(self.since) >= age => 0,
@@ -274,27 +265,19 @@ impl RenewedToken {
     }
 }
 
-fn need(document: &Document, status: ReaderStatus) -> Need {
+fn need(status: ReaderStatus) -> Need {
     match (status.stage, status.code) {
         (HolderStage::Stopping | HolderStage::Ended, _) => Need::Nothing,
         (_, Some(Code::SourceFailed)) => Need::Refused,
-        (HolderStage::Running, _) if document.source.capabilities().poll_interval.is_none() => Need::Streaming,
-        // The report is about a second old, so a response may have begun since. The restarted flow then repeats that
-        // request, and its new response is left alone.
-        (HolderStage::Running, _) if status.is_between_requests => Need::NextRequest,
-        // Even a position does not make a restart safe, because a provider may send each response from its start.
-        (HolderStage::Running, _) => Need::Nothing,
-        (_, Some(Code::SourceUnreachable | Code::SourceClosed)) => Need::NextRequest,
-        (HolderStage::Starting | HolderStage::Waiting, _) => Need::Nothing,
+        _ if status.release >= KEEPS_RUNNING_RELEASE => Need::NextRequest,
+        _ => Need::Nothing,
     }
 }
 
-/// Returns the age at which a token is renewed. A restarted flow polls at once, so a flow that polls less often than its
-/// token expires gets a new token only shortly before its next poll.
-fn renewal_age(document: &Document, grant: &TokenGrant) -> Duration {
-    let every = document.source.capabilities().poll_interval.unwrap_or_default();
-    let period = Duration::from_secs(grant.lifetime_seconds).max(every).max(MIN_LIFETIME);
-    period - MAX_RENEWAL_MARGIN.min(period / 4)
+/// Returns the age at which a token is renewed.
+fn renewal_age(grant: &TokenGrant) -> Duration {
+    let lifetime = Duration::from_secs(grant.lifetime_seconds).max(MIN_LIFETIME);
+    lifetime - MAX_RENEWAL_MARGIN.min(lifetime / 4)
 }
 
 impl TokenSecrets {
@@ -303,7 +286,7 @@ impl TokenSecrets {
         let secret = |text: &Text| if let Text::Secret(secret) = text { Some(secret.clone()) } else { None };
         let param = |name: &str| secret(document.params.get(name)?.text()?);
         Some(TokenSecrets {
-            authorization: secret(document.source.get::<HttpSource>()?.headers.get(AUTHORIZATION_HEADER)?)?,
+            authorization: secret(document.source.get::<HttpSource>()?.headers.get(ACCESS_TOKEN_HEADER)?)?,
             refresh_token: param(REFRESH_TOKEN_PARAM)?,
             endpoint: param(REFRESH_URL_PARAM)?,
         })
@@ -311,7 +294,7 @@ impl TokenSecrets {
 
     pub(super) fn put(self, document: &mut Document) {
         if let Some(http) = document.source.get_mut::<HttpSource>() {
-            http.headers.insert(AUTHORIZATION_HEADER.to_owned(), Text::Secret(self.authorization));
+            http.headers.insert(ACCESS_TOKEN_HEADER.to_owned(), Text::Secret(self.authorization));
         }
         let params = [(REFRESH_TOKEN_PARAM, self.refresh_token), (REFRESH_URL_PARAM, self.endpoint)];
         document.params.extend(params.map(|(name, secret)| (name.to_owned(), Param::from(Text::Secret(secret)))));

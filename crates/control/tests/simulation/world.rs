@@ -225,6 +225,7 @@ impl World {
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::ReplaceToken(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }

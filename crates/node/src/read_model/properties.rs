@@ -83,7 +83,6 @@ fn flow_report(flow: u8, epoch: u64, stage: HolderStage) -> FlowReport {
         rates: Rates::default(),
         last_record_age_ms: None,
         open_for_ms: None,
-        is_between_requests: false,
         position: None,
         lag: None,
         data: None,

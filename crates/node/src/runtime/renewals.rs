@@ -11,6 +11,7 @@ use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
+    release::Release,
 };
 use tenure_system::keyring;
 use tracing::{info, warn};
@@ -61,11 +62,12 @@ pub async fn renew(
 }
 
 fn observe(known: &ClusterSnapshot, now: Moment, id: &FlowId) -> Option<ReaderStatus> {
-    let report = &known.flow(now, id)?.holder_status()?.report;
+    let flow = known.flow(now, id)?;
+    let report = &flow.holder_status()?.report;
     Some(ReaderStatus {
         stage: report.stage,
         code: report.reason.as_ref().map(|reason| reason.code),
-        is_between_requests: report.is_between_requests,
+        release: Release::of(&flow.holder?.version),
     })
 }
 

@@ -10,7 +10,10 @@ use bytes::Bytes;
 use encoding_rs::Encoding;
 use futures_util::future::BoxFuture;
 use tenure_codec::{conversion::Converter, record::Position};
-use tenure_document::flow::{Reason, Spec, reason::Code, spec::Document};
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code, spec::Document},
+    id::FlowId,
+};
 use tenure_net::download::Download;
 pub use tenure_net::oauth2::{ROTATION_TIMEOUT, RefreshTokenStore, RotationOutcome, TokenRotation};
 use tenure_system::keyring::KeySource;
@@ -190,6 +193,10 @@ pub trait Opener: Send + Sync {
     fn room(&self) -> Result<(), Reason> {
         Ok(())
     }
+
+    /// Makes the flow's later requests use the [renewable token](Document::has_renewable_token) in `latest`. `None`
+    /// forgets the flow.
+    fn replace_token(&self, _flow: &FlowId, _latest: Option<Arc<Spec>>) {}
 
     /// Checks that this node has the secrets, files and command that the flow's source needs. Connects to nothing.
     fn check(&self, _spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {

@@ -1,5 +1,7 @@
 //! Tests of how the consumer of a pull transfer renews its token.
 
+use tenure_document::release::Release;
+
 use super::*;
 use crate::{
     flow_status::state::{Facts, observed},
@@ -13,11 +15,11 @@ use crate::{
     },
 };
 
-const RUNNING: ReaderStatus = ReaderStatus { stage: HolderStage::Running, code: None, is_between_requests: true };
+const RUNNING: ReaderStatus = ReaderStatus { stage: HolderStage::Running, code: None, release: Release(0, 5, 0) };
 const REFUSED: ReaderStatus = waiting(Code::SourceFailed);
 
 const fn waiting(code: Code) -> ReaderStatus {
-    ReaderStatus { stage: HolderStage::Waiting, code: Some(code), is_between_requests: false }
+    ReaderStatus { stage: HolderStage::Waiting, code: Some(code), ..RUNNING }
 }
 
 fn secrets(name: &str) -> TokenSecrets {
@@ -117,18 +119,15 @@ impl Consumer {
 }
 
 #[test]
-fn a_token_is_renewed_ahead_of_its_expiry_only_if_a_restart_loses_nothing() {
+fn a_token_is_renewed_ahead_of_its_expiry_unless_the_holder_would_restart_the_flow() {
     let (stream, poll, hourly) = (json!({}), json!({ "every": "10s" }), json!({ "every": "1h" }));
-    let receiving = ReaderStatus { is_between_requests: false, ..RUNNING };
     for (pull, position, status, end, expected) in [
-        (&poll, Some("/n"), receiving, 500, vec![]),
         (&poll, Some("/n"), RUNNING, 500, vec![240, 480]),
-        (&poll, None, RUNNING, 500, vec![240, 480]),
-        (&poll, None, receiving, 500, vec![]),
-        (&hourly, None, RUNNING, 4000, vec![3540]),
-        (&stream, Some("/n"), RUNNING, 500, vec![]),
+        (&hourly, None, RUNNING, 500, vec![240, 480]),
+        (&stream, Some("/n"), RUNNING, 500, vec![240, 480]),
         (&stream, Some("/n"), waiting(Code::SourceUnreachable), 500, vec![240, 480]),
-        (&poll, Some("/n"), waiting(Code::CoordStoreRegressed), 500, vec![]),
+        (&poll, None, ReaderStatus { release: Release(0, 4, 0), ..RUNNING }, 500, vec![]),
+        (&poll, None, ReaderStatus { release: Release(0, 4, 0), ..REFUSED }, 10, vec![5]),
     ] {
         let requests = Consumer::started(pull, position).requests(end, status, true);
         assert_eq!(requests, expected, "{pull} {position:?} {status:?}");
@@ -157,15 +156,6 @@ fn a_failed_renewal_backs_off_and_is_the_flows_reason_until_one_succeeds() {
     assert_eq!(consumer.schedule.record_attempt(Moment(362_000), &request, renewed("second")), Some(9));
     consumer.tick(363, Some(REFUSED));
     assert_eq!((consumer.reason().as_str(), consumer.secrets()), ("401", Some(secrets("second"))));
-}
-
-#[test]
-fn a_failure_is_forgotten_if_a_stream_recovers_with_its_old_token() {
-    let mut consumer = Consumer::started(&json!({}), Some("/n"));
-    consumer.requests(10, REFUSED, false);
-    assert_eq!(consumer.reason(), "no new token; 401");
-    assert_eq!(consumer.tick(100, Some(RUNNING)), None);
-    assert_eq!(consumer.reason(), "401");
 }
 
 #[test]

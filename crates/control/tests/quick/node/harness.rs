@@ -205,6 +205,7 @@ impl Harness {
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::ReplaceToken(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
@@ -244,6 +245,7 @@ impl Harness {
             | Effect::CloseReader { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::ReplaceToken(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
@@ -291,6 +293,7 @@ impl Harness {
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
+            | Effect::ReplaceToken(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::Abort(_)

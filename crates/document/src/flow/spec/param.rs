@@ -19,8 +19,6 @@ use super::{
 /// The placeholders for the current time, in seconds and in milliseconds since 1970. A parameter with the same name
 /// takes precedence.
 pub const CLOCK_PLACEHOLDERS: [&str; 2] = ["now", "now_ms"];
-/// The name of the secret that is the URL of a dataspace transfer's refresh endpoint.
-pub const REFRESH_URL_PARAM: &str = "dps.refresh_endpoint";
 
 /// The value of a parameter: a string, a secret, a login, a list or a time.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]

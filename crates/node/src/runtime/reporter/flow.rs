@@ -14,7 +14,7 @@ use tenure_document::{
     flow::{
         Document, Reason,
         reason::{Code, CodeClass},
-        spec::{REFRESH_URL_PARAM, Sink},
+        spec::Sink,
     },
     id::FlowId,
     moment::Moment,
@@ -62,8 +62,6 @@ pub(super) struct Tracked {
     rejected: WatchedCount,
     filtered: WatchedCount,
     skips: Option<Box<SkipWatch>>,
-    /// Whether the latest check found the source between two requests.
-    is_between_requests: bool,
     sample: Sample,
     /// Set if the latest report stays accurate for as long as nothing happens to the flow. Holds the flow's
     /// [`activity`] at the time of that report.
@@ -170,7 +168,7 @@ impl Tracked {
         let filtered = self.gauge.as_ref().map_or(0, |gauge| gauge.filtered.load(Ordering::Relaxed));
         let has_rejected = self.rejected.update(now, rejected);
         self.filtered.update(now, filtered);
-        let has_new_facts = self.check_memory(now) | self.check_skips(now) | self.check_pause(flow, detectors.node);
+        let has_new_facts = self.check_memory(now) | self.check_skips(now);
         let has_problem = self.problems.kinds().any(|kind| kind.class() != CodeClass::Notice);
         let may_change =
             self.gauge.as_ref().is_some_and(|it| has_problem || it.has_findings() || !self.is_running_normally(now));
@@ -199,18 +197,6 @@ impl Tracked {
         }
         found.follow(&self.problems, now.since(self.reported_at));
         found
-    }
-
-    /// Returns true if a flow with a renewable token has begun or ended its pause between two requests. The coordinator
-    /// renews the token only in that pause.
-    fn check_pause(&mut self, flow: &FlowId, node: &ReportInput<'_>) -> bool {
-        let is_between = self.is_source_pausing();
-        std::mem::replace(&mut self.is_between_requests, is_between) != is_between
-            && node.flows.get(flow).is_some_and(has_renewable_token)
-    }
-
-    fn is_source_pausing(&self) -> bool {
-        self.gauge.as_ref().is_some_and(|gauge| gauge.is_between_requests.load(Ordering::Relaxed))
     }
 
     /// Returns true if the warning about skipped rows has appeared or ended.
@@ -330,7 +316,6 @@ impl Tracked {
             rates,
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
             open_for_ms: open_since.map(|at| now.since(at).as_millis() as u64),
-            is_between_requests: self.is_source_pausing() && has_renewable_token(local),
             position: position.map(String::from),
             lag: self.lag(),
             data: (data != DataHealth::GOOD).then(|| Box::new(data)),
@@ -384,10 +369,6 @@ impl Tracked {
 /// Returns the number of bytes received and of records committed.
 fn totals(gauge: &Gauge) -> (u64, u64) {
     (gauge.bytes.load(Ordering::Relaxed), gauge.committed.load(Ordering::Relaxed))
-}
-
-fn has_renewable_token(local: &Local) -> bool {
-    matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.params.contains_key(REFRESH_URL_PARAM))
 }
 
 /// Returns a number that changes whenever a gauge's counters or its lag do. A sum is enough for the counters, because

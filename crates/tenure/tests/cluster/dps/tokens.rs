@@ -261,6 +261,13 @@ async fn a_renewal_does_not_cut_off_a_poll_that_lasts_longer_than_its_token() {
         let has_last = || ready(receiver.rows(name).contains(&LONG_RECORDS));
         until(&format!("{name} stores the last record of a response"), TIMEOUT, has_last).await;
     }
+    // The second response needs a renewed token.
+    let has_polled_again = || ready(receiver.rows("long-live").len() as u64 > LONG_RECORDS);
+    until("the next poll is stored", TIMEOUT, has_polled_again).await;
+    for name in ["long", "long-live"] {
+        let flow = plane.fleet.api(0).flow(&format!("dps.{name}")).await.unwrap();
+        assert!(flow["token"].as_str().unwrap().ends_with(".0"), "the flow was restarted: {flow}");
+    }
 }
 
 #[tokio::test]
