@@ -37,6 +37,7 @@ mod lifecycle;
 pub mod listener;
 mod locate;
 mod nodes;
+pub mod open_requests;
 pub mod openapi;
 pub mod parcels;
 pub mod problem;
@@ -67,6 +68,7 @@ use std::{
 use axum::{
     Router,
     extract::{Request, State},
+    http::Method,
     middleware,
     response::{IntoResponse, Response},
     routing::get,
@@ -83,6 +85,7 @@ use tower::ServiceExt as _;
 
 use self::{
     app::{App, RequestCounters},
+    open_requests::closing,
     openapi::documented,
     problem::{unknown_method, unknown_path},
 };
@@ -129,10 +132,22 @@ async fn dispatch(
     request: Request,
 ) -> Response {
     match inner_router.get() {
-        Some(router) => router.clone().oneshot(request).await.unwrap_or_else(|never| match never {}),
+        Some(router) if request.method() == Method::POST && request.uri().path().starts_with("/data/") => {
+            let (stays_open, open) = (node.requests.note_request(), node.requests.open());
+            let response = match &open {
+                Ok(_) => route(router, request).await,
+                Err(refusal) => refusal.clone().into_response(),
+            };
+            if stays_open { response } else { closing(response) }
+        }
+        Some(router) => route(router, request).await,
         None if request.uri().path() == "/healthz" => health::alive().await.into_response(),
         None => node.not_in_a_cluster().into_response(),
     }
+}
+
+async fn route(router: &Router, request: Request) -> Response {
+    router.clone().oneshot(request).await.unwrap_or_else(|never| match never {})
 }
 
 /// Returns the router for a server's API.

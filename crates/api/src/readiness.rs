@@ -16,7 +16,7 @@ use tenure_document::text::printable;
 use tokio::sync::watch;
 use utoipa::IntoParams;
 
-use crate::problem::Problem;
+use crate::{open_requests::OpenRequests, problem::Problem};
 
 /// The health information that the rest of the process publishes for `/readyz`. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +25,8 @@ pub struct NodeHealth {
     pub waiting: watch::Sender<String>,
     /// The latest results of the node's self-checks.
     pub self_check: watch::Sender<Option<SelfCheck>>,
+    /// The requests for which a shutdown waits. The node is not ready during that shutdown.
+    pub requests: OpenRequests,
     has_been_ready: Arc<AtomicBool>,
 }
 
@@ -55,6 +57,7 @@ impl ReadyQuery {
 impl NodeHealth {
     /// Decides whether the node is ready, from its self-checks and its cluster membership.
     pub(crate) fn check_ready(&self, in_cluster: Result<(), String>, query: &ReadyQuery) -> Result<(), Problem> {
+        self.requests.check_ready()?;
         let self_check = self.self_check.borrow().clone().unwrap_or_default();
         if let Some(failure) = self_check.own_fault() {
             return Err(not_ready(&format!("this node {}", own_fault(failure))));

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use tenure_document::base_url::BaseUrl;
+use tenure_document::{base_url::BaseUrl, flow::spec::Span};
 
 use crate::{Config, LogFormat, RawConfig, node::ProcessKind};
 
@@ -35,6 +35,9 @@ pub struct RawDirector {
     /// Allow the director to run without TLS or authentication, even if other machines can reach it.
     #[arg(long, env = "TENURE_INSECURE")]
     insecure: bool,
+    /// Maximum time that a shutdown may take. Open requests finish within this time [default: 25s].
+    #[arg(long, env = "TENURE_SHUTDOWN_TIMEOUT", value_name = "SPAN")]
+    shutdown_timeout: Option<Span>,
     /// The log filter, such as warn or tenure=debug [default: info].
     #[arg(long, env = "TENURE_LOG", value_name = "FILTER")]
     log: Option<String>,
@@ -57,8 +60,9 @@ impl RawDirector {
     /// # Errors
     /// Returns all problems, each with the name of its setting.
     pub fn check(self, directors: Vec<String>) -> Result<DirectorConfig, Vec<String>> {
-        let RawDirector { listen, mut advertise, data, secret_file, tls_cert, tls_key, insecure, log, log_format } =
-            self;
+        let RawDirector {
+            listen, mut advertise, data, secret_file, tls_cert, tls_key, insecure, log, log_format, ..
+        } = self;
         let url = advertise.as_deref().filter(|it| it.contains("://")).map(BaseUrl::new).transpose();
         let url = url.map_err(|why| vec![format!("advertise: {why}")])?;
         if let Some(url) = &url {
@@ -80,6 +84,7 @@ impl RawDirector {
             insecure,
             log,
             log_format,
+            shutdown_timeout: self.shutdown_timeout,
             ..RawConfig::default()
         };
         let process = raw.with_secret().check_as(ProcessKind::Director, crate::name::address_of_host)?;

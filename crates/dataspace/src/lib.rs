@@ -19,6 +19,7 @@ mod did;
 mod gateway;
 mod jwt;
 mod legacy;
+mod listener;
 mod message;
 mod notification;
 mod own_endpoint;
@@ -31,22 +32,17 @@ mod renewable;
 pub mod renewer;
 mod tokens;
 
-use std::{future::pending, io, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
-use axum::{Router, body::Body, http::StatusCode, middleware, response::IntoResponse, serve::Listener as _};
-use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
-use tenure_api::{
-    ApiSettings, data_routes, gateway_usage::UsageSender, guard, health, listener::ApiListener, problem::Problem,
-};
+use axum::{Router, middleware};
+use tenure_api::{ApiSettings, data_routes, gateway_usage::UsageSender, guard};
 use tenure_config::DpsConfig;
 use tenure_node::backend::TransferBackend;
 use tenure_system::access::FlowAccess;
 use tokio::net::TcpListener;
-use tower::ServiceExt as _;
 
 pub use self::control_planes::ControlPlanes;
-use self::{auth::Authenticator, gateway::PullGateway, own_key::OwnKey, plane::DataPlane};
+use self::{auth::Authenticator, gateway::PullGateway, listener::listen, own_key::OwnKey, plane::DataPlane};
 
 /// The configured listeners of the data plane.
 pub struct DataPlanePorts {
@@ -100,44 +96,5 @@ impl DataPlanePorts {
             () = listen(self.data, data, Some(Arc::clone(&gateway)), &settings, |_| true) => (),
             () = gateway.report_usage(usage) => (),
         }
-    }
-}
-
-/// Serves `gateway` and `router` on `port`. This does not use `axum::serve`, which cannot close a connection without
-/// sending a response.
-async fn listen(
-    port: Option<TcpListener>,
-    router: Router,
-    gateway: Option<Arc<PullGateway>>,
-    settings: &ApiSettings,
-    should_respond: fn(StatusCode) -> bool,
-) {
-    let Some(port) = port else { return pending().await };
-    let Ok(mut listener) = ApiListener::http1_on(port, settings.stop_timeout, settings.identity.clone()) else {
-        return;
-    };
-    let router = router.route("/healthz", axum::routing::get(health::alive));
-    let plain = Router::new().fallback(async || {
-        Problem::new(StatusCode::BAD_REQUEST, "https_required", "this endpoint requires HTTPS; use an https:// URL")
-            .into_response()
-    });
-    loop {
-        let (stream, way) = listener.accept().await;
-        let is_allowed = way.protected || settings.identity.is_none();
-        let (router, gateway) = if is_allowed { (router.clone(), gateway.clone()) } else { (plain.clone(), None) };
-        let service = service_fn(move |request: Request<Incoming>| {
-            let handler = gateway.as_ref().filter(|gateway| gateway.has_path(request.uri().path())).cloned();
-            let handler = handler.ok_or_else(|| router.clone());
-            async move {
-                let response = match handler {
-                    Ok(gateway) => Some(gateway.respond(request).await),
-                    Err(router) => router.oneshot(request.map(Body::new)).await.ok(),
-                };
-                response
-                    .filter(|it| should_respond(it.status()))
-                    .ok_or_else(|| io::Error::other("closing the connection without a response"))
-            }
-        });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }

@@ -14,10 +14,10 @@ use std::{
 use axum::{
     Extension, Json, Router,
     body::Body,
-    extract::State,
+    extract::{Request, State},
     handler::Handler,
     http::{HeaderMap, StatusCode, header},
-    middleware,
+    middleware::{self, Next},
     response::{IntoResponse, Response},
     routing::{any, get, post, put},
 };
@@ -29,6 +29,7 @@ use tenure_api::{
     exposition::exposition,
     guard, health,
     listener::{ApiListener, ConnectionInfo},
+    open_requests::{OpenRequests, closing},
     problem::Problem,
     request,
     request::{MAX_BULK_BYTES, Path},
@@ -51,31 +52,41 @@ const MAX_REASON_BYTES: usize = 1024;
 
 type Live = State<Arc<LiveDirector>>;
 
-/// Serves requests until the listener fails.
+/// Serves requests until the listener fails, or until a shutdown has closed the port and all connections.
 ///
 /// # Errors
 /// Returns the listener's I/O error.
 pub(crate) async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: ApiSettings) -> io::Result<()> {
     let listener =
         ApiListener::on(port, Duration::ZERO, settings.identity.clone().filter(|_| !settings.loopback_only))?;
+    let requests = settings.health.requests.clone();
+    let noted = middleware::from_fn_with_state(requests.clone(), note_request);
     let router = Router::new()
         .route("/v1/directors", get(directors))
         .route("/v1/ads", get(ads))
         .route("/v1/ads/{name}", put(advertise))
         .route("/v1/downtimes/{name}", put(downtime))
-        .route("/v1/locate/{id}", get(redirect::to_flow))
+        .route("/v1/locate/{id}", get(redirect::to_flow).layer(noted.clone()))
         .route(SYNC_PATH, post(sync))
         .route("/v1/{*rest}", any(async || unknown(StatusCode::NOT_FOUND, "path_not_found")))
         .route("/healthz", get(health::alive))
-        .route("/readyz", get(ready))
+        .route("/readyz", get(ready).layer(Extension(requests.clone())))
         .route("/metrics", get(metrics))
         .method_not_allowed_fallback(async || unknown(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"))
         .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin))
-        .fallback(redirect::to_service.layer(middleware::from_fn(cors::allow_any_origin)))
+        .fallback(redirect::to_service.layer(middleware::from_fn(cors::allow_any_origin)).layer(noted))
         .layer(middleware::from_fn(guard::buffer_small_body))
         .with_state(director);
-    axum::serve(listener, router.into_make_service_with_connect_info::<ConnectionInfo>()).await
+    axum::serve(listener, router.into_make_service_with_connect_info::<ConnectionInfo>())
+        .with_graceful_shutdown(requests.closed())
+        .await
+}
+
+/// Notes a client's request. Services and other directors do not come through a load balancer, so theirs do not count.
+async fn note_request(State(requests): State<OpenRequests>, request: Request, next: Next) -> Response {
+    let (stays_open, response) = (requests.note_request(), next.run(request).await);
+    if stays_open { response } else { closing(response) }
 }
 
 fn unknown(status: StatusCode, code: &str) -> Problem {
@@ -202,10 +213,11 @@ async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
     Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
 }
 
-/// Always reports that the director is ready, even before it knows all services. The director learns about services
+/// Reports that the director is ready until it shuts down, even before it knows all services. It learns about services
 /// from their advertisements, and a load balancer would not forward those to a director that is not ready.
-async fn ready(State(live): Live) -> Json<Value> {
-    Json(json!({ "ready": true, "settled": live.table().is_warm(now()) }))
+async fn ready(State(live): Live, Extension(requests): Extension<OpenRequests>) -> Result<Json<Value>, Problem> {
+    requests.check_ready()?;
+    Ok(Json(json!({ "ready": true, "settled": live.table().is_warm(now()) })))
 }
 
 async fn metrics(State(live): Live, headers: HeaderMap) -> Response {

@@ -28,9 +28,11 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// connections while it waits. Refusing is better than responding with 503, because a client tries the next address
 /// only if its connection is refused.
 const FIRST_TABLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The part of the shutdown timeout that is reserved for saving the downtimes and exiting.
+const EXIT_PERIOD: Duration = Duration::from_secs(1);
 const LISTEN_BACKLOG: u32 = 4096;
 
-/// Runs a director until it receives a shutdown signal.
+/// Runs a director until it has received a shutdown signal, and its open requests have finished.
 ///
 /// # Errors
 /// Returns the reason why the director cannot start, with a remedy.
@@ -56,16 +58,27 @@ pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Res
     live.save().await.map_err(StartError)?;
     tokio::spawn(save_loop(Arc::clone(&live)));
 
+    let settings = ApiSettings::new(&config, identity);
+    let requests = settings.health.requests.clone();
+    let shutdown = async {
+        signals.shutdown_requested().await;
+        let limit = config.shutdown_timeout.saturating_sub(EXIT_PERIOD);
+        tokio::spawn(requests.shut_down(limit));
+        tokio::select! {
+            () = sleep(limit) => warn!("some requests are still open, and are cut off; raise --shutdown-timeout"),
+            () = signals.immediate_exit_requested() => warn!("received a second signal; exiting immediately"),
+        }
+    };
     let serve = async {
         let _or_without = timeout(FIRST_TABLE_TIMEOUT, first_table(&live)).await;
         let port = socket.listen(LISTEN_BACKLOG)?;
         stderr::write_line(Level::INFO, format_args!("director is up on {url}"));
-        routes::serve(port, Arc::clone(&live), ApiSettings::new(&config, identity)).await
+        routes::serve(port, Arc::clone(&live), settings).await
     };
     tokio::select! {
         biased;
         () = sync_loop(&live, &client, &configured) => (),
-        () = signals.shutdown_requested() => (),
+        () = shutdown => (),
         served = serve => served.map_err(no_port)?,
     }
     live.save().await.map_err(StartError)

@@ -5,6 +5,7 @@ use std::{fmt, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 use futures_util::future::maybe_done;
 use tenure_api::{
     ApiSettings, Front,
+    open_requests::OpenRequests,
     parcels::ParcelClient,
     relay::{OwnFlows, Readiness, Relay, Servers},
 };
@@ -108,6 +109,7 @@ pub struct HostedNode {
     api_server: JoinSet<io::Result<()>>,
     api_address: SocketAddr,
     running: RunningNode,
+    requests: OpenRequests,
     engine: Engine,
     is_ephemeral: bool,
     shutdown_timeout: Duration,
@@ -193,12 +195,13 @@ impl HostedNode {
         front_out.send(front).map_err(|_| StartError(NodeFailure::ApiStopped.to_string()))?;
         info!(node = %config.name, api = %api_address, role = ?config.role, "node started");
         let (engine, spool, is_ephemeral) = (startup.engine, startup.spool, config.ephemeral);
-        let shutdown_timeout = config.shutdown_timeout;
+        let (shutdown_timeout, requests) = (config.shutdown_timeout, startup.settings.health.requests);
         Ok(HostedNode {
             tasks,
             api_server,
             api_address,
             running,
+            requests,
             engine,
             is_ephemeral,
             shutdown_timeout,
@@ -250,9 +253,17 @@ impl HostedNode {
         ShutdownDeadline::new(clock::now(), self.shutdown_timeout)
     }
 
-    /// The first step of [`HostedNode::stop`]: hands over as many flows and backlogs as the deadline allows.
+    /// The first step of [`HostedNode::stop`]: hands over as many flows and backlogs as the deadline allows, and lets
+    /// open requests finish.
     pub async fn hand_over(&self, deadline: ShutdownDeadline) {
-        if self.running.hand_over(deadline, self.engine.transfer_leadership()).await {
+        let limit = time_until(deadline.reading_ends_at());
+        let finished = timeout(limit, self.requests.shut_down(limit));
+        let requests = async {
+            if finished.await.is_err() {
+                warn!("some requests are still open, and are cut off; to allow more time, raise --shutdown-timeout");
+            }
+        };
+        if self.running.hand_over(deadline, self.engine.transfer_leadership(), requests).await {
             info!("finished handing over this node's flows");
         } else {
             warn!(
@@ -279,7 +290,7 @@ impl HostedNode {
     /// Stops the flows of a worker whose cluster is gone. No node is left to hand them over to.
     pub async fn abandon(self) {
         let deadline = ShutdownDeadline::new(clock::now(), ABANDON_TIMEOUT);
-        self.running.node().leave(true, deadline);
+        self.running.node().leave(true, false, deadline);
         let mut status = self.running.node().status();
         drop(timeout(FINAL_CLEANUP_TIMEOUT, status.wait_for(|status| status.left)).await);
         self.running.pass_backlogs(deadline).await;

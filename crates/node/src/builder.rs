@@ -424,13 +424,19 @@ impl RunningNode {
     }
 
     /// Hands over the node's roles and flows. Returns true once its session has ended, or false if the time runs out.
-    /// `transfer_leadership` is awaited first if another server can take over the store's leadership.
-    pub async fn hand_over(&self, deadline: ShutdownDeadline, transfer_leadership: impl Future<Output = ()>) -> bool {
+    /// `transfer_leadership` is awaited first if another server can take over the store's leadership. The node keeps
+    /// its session until `requests` completes, which means that the process has no open requests.
+    pub async fn hand_over(
+        &self,
+        deadline: ShutdownDeadline,
+        transfer_leadership: impl Future<Output = ()>,
+        requests: impl Future<Output = ()>,
+    ) -> bool {
         let RunningNode { name: me, control: world, store, node, coordinator, .. } = self.clone();
         self.receiver.close();
         let (clock, members): (&dyn World, _) = (&*self.control, self.courier.members());
-        let leaving =
-            pin!(Leaving { me, world, store, node, coordinator, members }.hand_over(deadline, transfer_leadership));
+        let leaving = Leaving { me, world, store, node, coordinator, members };
+        let leaving = pin!(leaving.hand_over(deadline, transfer_leadership, requests));
         let hurrying = pin!(self.courier.hurry_handover(clock, deadline));
         clock.timeout(deadline.handover_ends_at().since(clock.now()), select(leaving, hurrying)).await.is_some()
     }

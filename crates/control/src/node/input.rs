@@ -81,6 +81,8 @@ pub enum Input {
     Leave {
         /// True if there is no other node to hand flows over to.
         alone: bool,
+        /// True while the process has open requests, which need its session and perhaps its flows.
+        is_serving: bool,
         /// The time limits of the shutdown.
         deadline: ShutdownDeadline,
     },

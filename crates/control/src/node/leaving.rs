@@ -20,6 +20,8 @@ pub(super) enum Leaving {
     /// The coordinator is moving the flows to other nodes, with one planned move each.
     HandingOver {
         deadline: ShutdownDeadline,
+        /// Whether open requests keep the node in this stage, even if it is alone or has no flows left.
+        is_serving: bool,
     },
     /// No other node has taken the remaining flows, so they are released for a node that joins later.
     Releasing {
@@ -33,15 +35,17 @@ pub(super) enum Leaving {
 
 impl NodeMachine {
     /// Begins the shutdown. A repeated request does not restart it.
-    pub(super) fn leave(&mut self, now: Moment, alone: bool, deadline: ShutdownDeadline) {
-        match self.leaving {
+    pub(super) fn leave(&mut self, now: Moment, alone: bool, is_serving: bool, deadline: ShutdownDeadline) {
+        let releases = alone && !is_serving;
+        match &mut self.leaving {
             Leaving::No => self.mark_leaving(),
-            Leaving::HandingOver { .. } if alone => (),
-            Leaving::HandingOver { .. } | Leaving::Releasing { .. } | Leaving::Ending => return,
+            Leaving::HandingOver { .. } if releases => (),
+            Leaving::HandingOver { is_serving: known, .. } => return *known = is_serving,
+            Leaving::Releasing { .. } | Leaving::Ending => return,
         }
-        let next = match alone {
+        let next = match releases {
             true => Leaving::Releasing { deadline, since: now },
-            false => Leaving::HandingOver { deadline },
+            false => Leaving::HandingOver { deadline, is_serving },
         };
         self.enter(now, next);
     }
@@ -70,7 +74,7 @@ impl NodeMachine {
 
     pub(super) fn advance_shutdown(&mut self, now: Moment) {
         match self.leaving {
-            Leaving::HandingOver { deadline } if deadline.reading_ends_at() <= now => {
+            Leaving::HandingOver { deadline, .. } if deadline.reading_ends_at() <= now => {
                 let is_live = self.standing == Standing::Live;
                 self.enter(now, if is_live { Leaving::Releasing { deadline, since: now } } else { Leaving::Ending });
             }
@@ -92,7 +96,7 @@ impl NodeMachine {
     fn enter(&mut self, now: Moment, next: Leaving) {
         self.leaving = next;
         self.connections.end_overlaps_by(match next {
-            Leaving::HandingOver { deadline } => deadline.reading_ends_at(),
+            Leaving::HandingOver { deadline, .. } => deadline.reading_ends_at(),
             Leaving::Releasing { deadline, since } => deadline.release_overlaps_end_at(since),
             Leaving::No | Leaving::Ending => now,
         });
@@ -100,7 +104,8 @@ impl NodeMachine {
     }
 
     fn has_nothing_left(&self) -> bool {
-        self.flows.is_empty()
+        !matches!(self.leaving, Leaving::HandingOver { is_serving: true, .. })
+            && self.flows.is_empty()
             && self.connections.flows().next().is_none()
             && match &self.session_state {
                 SessionState::Open { session, .. } => {

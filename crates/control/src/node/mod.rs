@@ -169,7 +169,7 @@ impl NodeMachine {
             Input::Compared(flow, second, compared) => self.on_second_compared(now, &flow, second, compared),
             Input::Reader(flow, reader, event) => self.on_reader_event(now, &flow, reader, event),
             Input::FaultyNodes(sessions) => self.on_faulty_nodes(now, sessions),
-            Input::Leave { alone, deadline } => self.leave(now, alone, deadline),
+            Input::Leave { alone, is_serving, deadline } => self.leave(now, alone, is_serving, deadline),
             Input::AbortStop(flow) => self.abort_stop(now, flow),
             Input::Tick => (),
         }

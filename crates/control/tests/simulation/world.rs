@@ -250,7 +250,11 @@ impl World {
     }
 
     fn leave(&mut self, alone: bool) {
-        self.send(Input::Leave { alone, deadline: ShutdownDeadline::new(self.now, DEFAULT_SHUTDOWN_TIMEOUT) });
+        self.send(Input::Leave {
+            alone,
+            is_serving: false,
+            deadline: ShutdownDeadline::new(self.now, DEFAULT_SHUTDOWN_TIMEOUT),
+        });
     }
 
     fn request_once(&mut self, request: Request) {

@@ -1,7 +1,8 @@
 //! Graceful shutdown of a node, which hands over its roles and flows before it exits.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::{Either, FusedFuture as _, FutureExt as _, select};
 use tenure_control::{cluster_state::ClusterState, mirror::Absorb, store_entry::Node};
 use tenure_document::id::NodeName;
 use tenure_flow_rules::shutdown::ShutdownDeadline;
@@ -34,8 +35,15 @@ pub struct Leaving {
 
 impl Leaving {
     /// Hands over this node's work in three steps: the store's leadership, coordinator leadership, and the flows.
-    /// Awaiting `transfer` performs the first step. Returns once the node's session has ended.
-    pub async fn hand_over(self, deadline: ShutdownDeadline, transfer: impl Future<Output = ()>) {
+    /// Awaiting `transfer` performs the first step. Returns once the node's session has ended, which waits for
+    /// `requests`.
+    pub async fn hand_over(
+        self,
+        deadline: ShutdownDeadline,
+        transfer: impl Future<Output = ()>,
+        requests: impl Future<Output = ()>,
+    ) {
+        let mut requests = pin!(requests.fuse());
         let (mut transfer, mut status) = (Some(transfer), self.node.status());
         // Keep checking for successors during the handover, because other nodes may also leave and the store may become
         // unavailable. If the flows have nowhere to go, release them instead of handing them over.
@@ -47,8 +55,11 @@ impl Leaving {
                     coordinator.resign().await;
                 }
             }
-            self.node.leave(!successors.holder, deadline);
-            if self.world().timeout(SUCCESSOR_POLL_INTERVAL, status.wait_for(|status| status.left)).await.is_some() {
+            let is_serving = !requests.is_terminated() && requests.as_mut().now_or_never().is_none();
+            self.node.leave(!successors.holder, is_serving, deadline);
+            let left = pin!(status.wait_for(|status| status.left));
+            let first = self.world().timeout(SUCCESSOR_POLL_INTERVAL, select(left, requests.as_mut())).await;
+            if matches!(first, Some(Either::Left(_))) {
                 return;
             }
         }

@@ -145,10 +145,10 @@ impl NodeHandle {
         self.committed.clone()
     }
 
-    /// Makes the node hand over its flows and shut down. Set `alone` if no other node can take them.
-    pub fn leave(&self, alone: bool, deadline: ShutdownDeadline) {
+    /// Makes the node hand over its flows and shut down. See [`Input::Leave`] for the arguments.
+    pub fn leave(&self, alone: bool, is_serving: bool, deadline: ShutdownDeadline) {
         // The send only fails if the node has already shut down, so the error can be ignored.
-        drop(self.to_node.send(Input::Leave { alone, deadline }));
+        drop(self.to_node.send(Input::Leave { alone, is_serving, deadline }));
     }
 
     /// See [`Input::FaultyNodes`].

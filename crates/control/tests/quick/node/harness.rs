@@ -168,18 +168,19 @@ impl Harness {
                 self.send(Input::Committed(id(flow), at, parsed_result(result)));
             }
             // Commands for shutdown.
-            ["leave"] => self.leave(false, DEFAULT_SHUTDOWN_TIMEOUT),
-            ["leave", "within", timeout] => self.leave(false, parsed_span(timeout)),
+            ["leave"] => self.leave(false, false, DEFAULT_SHUTDOWN_TIMEOUT),
+            ["leave", "within", timeout] => self.leave(false, false, parsed_span(timeout)),
             ["abort", flow] => self.send(Input::AbortStop(id(flow))),
-            ["leave", "alone"] => self.leave(true, DEFAULT_SHUTDOWN_TIMEOUT),
+            ["leave", "alone"] => self.leave(true, false, DEFAULT_SHUTDOWN_TIMEOUT),
+            ["leave", "alone", "serving"] => self.leave(true, true, DEFAULT_SHUTDOWN_TIMEOUT),
             // Prints the node's state.
             ["show"] => self.show(),
             _ => panic!("unknown command {command:?}"),
         }
     }
 
-    fn leave(&mut self, alone: bool, timeout: Duration) {
-        self.send(Input::Leave { alone, deadline: ShutdownDeadline::new(self.now, timeout) });
+    fn leave(&mut self, alone: bool, is_serving: bool, timeout: Duration) {
+        self.send(Input::Leave { alone, is_serving, deadline: ShutdownDeadline::new(self.now, timeout) });
     }
 
     // --- the state machine ---------------------------------------------------------------------

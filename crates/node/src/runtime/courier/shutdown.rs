@@ -27,7 +27,7 @@ impl Courier {
             let waiting = status.flows.iter().filter(|(_, backlog)| backlog.records > 0).map(|(flow, _)| flow);
             let bytes = status.flows.values().map(|backlog| backlog.bytes).fold(0, u64::saturating_add);
             if let HandoverStep::Release { deadline, mut overdue } = watch.observe(now, waiting, bytes) {
-                self.parts.node.leave(true, deadline);
+                self.parts.node.leave(true, false, deadline);
                 self.parts.node.release_stopped_backlogs().await;
                 self.state.lock().stage = CourierStage::Exiting;
                 overdue.retain(|flow| !self.receivers(flow).is_empty());
