@@ -295,7 +295,8 @@ impl<'d> Get<'d> {
             true => "; if the stored link or cursor has expired, set `rescan: true`",
             false => "",
         };
-        Err(self.failed(&format!("responded with {}{route}{hint}", rejection.describe(quote))))
+        let reason = self.failed(&format!("responded with {}{route}{hint}", rejection.describe(quote)));
+        Err(reason.with_status(rejection.status))
     }
 
     /// Follows redirects and returns the final response, with its URL as an extension. After a redirect to another

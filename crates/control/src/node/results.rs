@@ -96,6 +96,7 @@ impl NodeMachine {
             exit,
             &Circumstances { token, stop_requested: ended.stop_requested_at.is_some(), live, may_have_successor },
         ) {
+            Next::Retry(reason) if ended.order.flow.gives_up_after(&reason) => local.park(ended.order, at, reason),
             Next::Retry(reason) => self.failed(now, &flow, ended.order, reason),
             Next::Park(reason) => local.park(ended.order, at, reason),
             Next::AwaitSuccessor { stored } => {

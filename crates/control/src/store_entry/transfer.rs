@@ -3,7 +3,12 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use tenure_document::{base_url::BaseUrl, flow::Reason, id::Revision, release::Release};
+use tenure_document::{
+    base_url::BaseUrl,
+    flow::{Reason, reason::Code, spec::Sink},
+    id::Revision,
+    release::Release,
+};
 
 use super::Flow;
 
@@ -178,6 +183,19 @@ impl Transfer {
 }
 
 impl Flow {
+    /// True if this flow belongs to a transfer that ends by itself. Its control plane waits for that end.
+    pub fn is_finite_transfer(&self) -> bool {
+        self.transfer.is_some() && self.document.source.finite && !matches!(self.document.sink, Sink::Serve(_))
+    }
+
+    /// True if this flow's transfer fails at once because of `reason`, instead of being retried. A consumer that is
+    /// refused by its provider may still get a new token, or be resumed.
+    pub fn gives_up_after(&self, reason: &Reason) -> bool {
+        let pulls = self.transfer.as_ref().is_some_and(|transfer| transfer.pulls);
+        let may_get_access = pulls && reason.code == Code::SourceFailed && matches!(reason.status, Some(401 | 403));
+        self.is_finite_transfer() && reason.is_final_refusal() && !may_get_access
+    }
+
     /// Returns how the gateways serve this flow, if it belongs to a transfer that they serve.
     pub fn gateway(&self) -> Option<&Gateway> {
         self.transfer.as_ref()?.gateway.as_ref()

@@ -1,10 +1,10 @@
 //! Follows the status reports of transfers' flows, and records two things in the transfer: that a flow has started to
-//! run, and that a flow keeps failing. [`notifications`](super::notifications) then informs the control plane.
+//! run, and that a flow has failed. [`notifications`](super::notifications) then informs the control plane.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use tenure_document::{
-    flow::{Reason, reason::Code, spec::Sink},
+    flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
     token::Token,
@@ -88,7 +88,10 @@ impl TransferMonitor {
             let flow = if is_pending && has_run(&found, seen) {
                 Some(ready(&found))
             } else {
-                let failure = seen.filter(|_| may_fail).and_then(|seen| self.lasting_failure(now, id, seen));
+                let failure = seen.filter(|_| may_fail).and_then(|seen| {
+                    let refusal = seen.reason.filter(|reason| found.flow.gives_up_after(reason));
+                    refusal.or_else(|| self.lasting_failure(now, id, seen))
+                });
                 failure.map(|reason| failed(&found, reason))
             };
             updates.extend(flow.map(|flow| TransferUpdate { id: id.clone(), replaces: found.at, flow }));
@@ -149,8 +152,7 @@ fn is_pending(found: &FoundTransfer<'_>) -> bool {
 /// True if the control plane is waiting for the flow to start or to complete, and so must learn of a lasting failure.
 /// Other flows are retried indefinitely, like any feed.
 fn may_fail(found: &FoundTransfer<'_>) -> bool {
-    let document = &found.flow.document;
-    let completes = document.source.finite && !matches!(document.sink, Sink::Serve(_));
+    let completes = found.flow.is_finite_transfer();
     found.flow.desired == Desired::Run && found.transfer.failure.is_none() && (completes || is_pending(found))
 }
 
@@ -176,7 +178,7 @@ fn ready(found: &FoundTransfer<'_>) -> Flow {
 }
 
 /// Records the failure. With the older API a failure ends the transfer. With Data Plane Signaling only the control
-/// plane may end it, so the flow is still retried.
+/// plane may end it, so the flow is still retried, unless it has [given up](Flow::gives_up_after).
 fn failed(found: &FoundTransfer<'_>, reason: &Reason) -> Flow {
     let ends = found.transfer.api == TransferApi::Legacy;
     let flow = found.with(|transfer| {

@@ -31,7 +31,7 @@ pub enum TransferEvent {
     Prepared,
     /// The flow of a provider that answered `STARTING` is running.
     Started,
-    /// The transfer's flow has kept failing with this reason.
+    /// The transfer's flow has failed with this reason.
     Failed(Code),
     /// All data has been transferred.
     Completed,
@@ -52,6 +52,8 @@ pub struct Notification {
     pub api: TransferApi,
     /// The event to report.
     pub event: TransferEvent,
+    /// For [`TransferEvent::Failed`], the status of the HTTP response that is the cause.
+    pub failed_status: Option<u16>,
     /// The transfer's state.
     pub state: TransferState,
     /// The name of the transfer's profile.
@@ -180,6 +182,7 @@ fn notification(records: Records<'_>, found: &FoundTransfer<'_>, event: Transfer
         control_plane: transfer.control_plane.clone(),
         api: transfer.api,
         event,
+        failed_status: transfer.failure.as_ref().and_then(|failure| failure.status),
         state,
         profile: transfer.profile.clone(),
         flow: records.id.clone(),

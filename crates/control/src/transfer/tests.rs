@@ -399,3 +399,26 @@ fn a_stop_is_confirmed_only_when_every_gateway_has_seen_it_or_is_gone() {
     plane.state.gateways.remove(&cut_off);
     assert_eq!(respond(&plane, Terminated), SignalDecision::Respond(Terminated));
 }
+
+#[test]
+fn a_finite_transfer_fails_at_once_only_after_a_response_that_a_retry_cannot_change() {
+    for (code, status, is_final) in [
+        (Code::SinkRefuses, 400, true),
+        (Code::SinkRefuses, 401, true),
+        (Code::SourceFailed, 404, true),
+        (Code::SourceFailed, 429, false),
+        (Code::SourceFailed, 503, false),
+        (Code::SinkUnreachable, 400, false),
+    ] {
+        let (mut plane, reason) = (Plane::new(TransferApi::Legacy), Reason::new(code, "refused").with_status(status));
+        plane.push(AnswerWhen::Stored).unwrap();
+        let (token, stage) = (Token::first(1, 1), HolderStage::Waiting);
+        let seen = FlowObservation { token, stage, reason: Some(&reason), position: None, has_committed: false };
+        for update in plane.monitor.updates(Moment(0), &plane.state, |_| Some(seen)) {
+            plane.store(update.flow);
+        }
+        let sent = plane.schedule.due(Moment(0), &plane.state).send.pop();
+        let expected = is_final.then_some((TransferEvent::Failed(code), Some(status)));
+        assert_eq!(sent.map(|it| (it.event, it.failed_status)), expected, "{status}");
+    }
+}

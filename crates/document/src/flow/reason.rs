@@ -356,6 +356,8 @@ pub struct Reason {
     /// Whether the upstream has told the flow that the connection ends, so that all of its data has arrived. Any other
     /// failure of a connection may have begun long before it was noticed. This is not sent to other nodes.
     pub is_announced: bool,
+    /// The status of the HTTP response that is the cause, if there is one.
+    pub status: Option<u16>,
 }
 
 /// The wire format of a [`Reason`].
@@ -369,31 +371,52 @@ struct WireReason {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     exact: Option<String>,
     detail: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    status: Option<u16>,
 }
 
 impl From<Reason> for WireReason {
-    fn from(Reason { code, detail, .. }: Reason) -> WireReason {
+    fn from(Reason { code, detail, status, .. }: Reason) -> WireReason {
         let nearest = code.nearest_in_first_release();
-        WireReason { code: nearest, exact: (nearest != code).then(|| code.as_str().to_owned()), detail }
+        WireReason { code: nearest, exact: (nearest != code).then(|| code.as_str().to_owned()), detail, status }
     }
 }
 
 impl From<WireReason> for Reason {
-    fn from(WireReason { code, exact, detail }: WireReason) -> Reason {
-        Reason::new(exact.and_then(|name| Code::named(&name)).unwrap_or(code), detail)
+    fn from(WireReason { code, exact, detail, status }: WireReason) -> Reason {
+        Reason { status, ..Reason::new(exact.and_then(|name| Code::named(&name)).unwrap_or(code), detail) }
     }
 }
 
 impl Reason {
     /// Creates a reason. Control characters in `detail` are escaped, because it may contain text from an upstream.
     pub fn new(code: Code, detail: impl Into<String>) -> Reason {
-        Reason { code, detail: printable(&detail.into()).into_owned(), is_announced: false }
+        Reason { code, detail: printable(&detail.into()).into_owned(), is_announced: false, status: None }
     }
 
     /// Sets [`Reason::is_announced`].
     #[must_use]
     pub fn announced(self) -> Reason {
         Reason { is_announced: true, ..self }
+    }
+
+    /// Sets [`Reason::status`].
+    #[must_use]
+    pub fn with_status(self, status: u16) -> Reason {
+        Reason { status: Some(status), ..self }
+    }
+
+    /// Returns the same reason with another text.
+    #[must_use]
+    pub fn map_detail(self, change: impl FnOnce(String) -> String) -> Reason {
+        Reason { detail: printable(&change(self.detail)).into_owned(), ..self }
+    }
+
+    /// True if an HTTP server has refused a request in a way that repeating the request cannot change.
+    pub fn is_final_refusal(&self) -> bool {
+        let is_temporary = |status| matches!(status, 408 | 421 | 423 | 425 | 429);
+        matches!(self.code, Code::SourceFailed | Code::SinkRefuses)
+            && self.status.is_some_and(|status| (400..500).contains(&status) && !is_temporary(status))
     }
 
     /// Returns a problem as it appears in a flow's reason, where all kinds of notice have the code `notice`.

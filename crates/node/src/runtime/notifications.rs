@@ -86,7 +86,7 @@ async fn attempt(
 ) -> (FlowId, SendResult) {
     let flow = notification.flow.clone();
     if let TransferEvent::Failed(code) = notification.event {
-        warn!(%flow, reason = code.as_str(), "the transfer keeps failing; notifying the control plane");
+        warn!(%flow, reason = code.as_str(), "the transfer has failed; notifying the control plane");
     }
     let deliver = async {
         if let Some(token) = &mut notification.token {

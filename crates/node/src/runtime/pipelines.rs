@@ -240,7 +240,8 @@ impl Pipelines {
             Exit::Failed(reason) if reason.code == Code::Paced => (),
             Exit::Failed(reason) => {
                 self.metrics.failures.inc();
-                info!(%flow, %token, %reason, "pipeline failed; the flow will be started again");
+                let exception = if reason.is_final_refusal() { ", unless it is a finite transfer" } else { "" };
+                info!(%flow, %token, %reason, "pipeline failed; the flow will be started again{exception}");
             }
             Exit::Fenced { by } => {
                 self.metrics.fenced.inc();

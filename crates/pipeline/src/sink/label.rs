@@ -15,7 +15,7 @@ pub struct SinkLabel<'s>(pub &'s Sink);
 impl SinkLabel<'_> {
     /// Returns `reason` with this label prepended to its detail.
     pub fn annotate(self, reason: &Reason) -> Reason {
-        Reason::new(reason.code, format!("{self}: {}", reason.detail))
+        reason.clone().map_detail(|detail| format!("{self}: {detail}"))
     }
 }
 

@@ -118,7 +118,7 @@ impl SourceSecrets {
     /// Redacts secrets from a flow's error reason. An upstream may echo a secret in its error message, and any API user
     /// can read the reason.
     pub fn redact_reason(&self, reason: Reason) -> Reason {
-        Reason { is_announced: reason.is_announced, ..Reason::new(reason.code, self.redact(reason.detail)) }
+        reason.map_detail(|detail| self.redact(detail))
     }
 
     /// Redacts secrets from a text in a rejected record, which is mostly real data. The host and path of a secret URL are

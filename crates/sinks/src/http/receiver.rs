@@ -171,5 +171,8 @@ pub(super) fn judge(target: &Target, head: &Parts) -> Result<(), NotAccepted> {
     let wait = HttpErrorResponse { status: head.status.as_u16(), phrase: "", retry_after, location: None }.wait();
     let detail =
         format!("the receiver at {} responded with {}{remedy}", target.uri.host().unwrap_or_default(), head.status);
-    Err(NotAccepted { reason: Reason::new(code, detail), wait: wait.unwrap_or_default() })
+    Err(NotAccepted {
+        reason: Reason::new(code, detail).with_status(head.status.as_u16()),
+        wait: wait.unwrap_or_default(),
+    })
 }

@@ -93,12 +93,9 @@ impl MessageProgress {
             inlet.writer.set_position(position, has_rows, inlet.parts);
             has_progressed = true;
         }
-        if let Err(Reason { code, detail, is_announced }) = result {
+        if let Err(reason) = result {
             self.has_ended = true;
-            return Poll::Ready(Err(Reason {
-                is_announced,
-                ..Reason::new(code, inlet.writer.without_secrets(detail))
-            }));
+            return Poll::Ready(Err(reason.map_detail(|detail| inlet.writer.without_secrets(detail))));
         }
         if has_progressed { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
