@@ -3,6 +3,7 @@
 
 mod fetch;
 mod pass;
+mod places;
 mod refresh;
 mod response;
 mod served;
@@ -28,14 +29,12 @@ use tenure_document::id::FlowId;
 use tenure_net::{http::HttpClient, oauth2::TokenClient};
 use tenure_node::backend::TransferBackend;
 use tenure_system::access::FlowAccess;
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
-pub(crate) use self::refresh::REFRESH_PATH;
+pub(crate) use self::{pass::ConsumerConnection, refresh::REFRESH_PATH};
 use self::{
     pass::{CLUSTER_TIMEOUT, Pass},
+    places::Places,
     served::{ServedTransfer, ServedTransfers},
 };
 use crate::{client::BoundedClient, tokens};
@@ -43,10 +42,6 @@ use crate::{client::BoundedClient, tokens};
 /// Maximum time to wait before reporting that a transfer is unknown or suspended. A consumer may arrive just before this
 /// server learns that the transfer was created or resumed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of open requests on this server. Each can hold about 1 MiB of buffers while its consumer does not read.
-const MAX_OPEN_REQUESTS: usize = 1024;
-/// Maximum number of open requests of one transfer on this server, so that one consumer cannot lock out the others.
-const MAX_TRANSFER_REQUESTS: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the flows' holders learn what the gateway has served.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,23 +56,14 @@ pub(crate) struct PullGateway {
     /// The client for the DID documents of consumers.
     documents: BoundedClient,
     transfers: ServedTransfers,
-    places: Arc<Semaphore>,
+    places: Places,
 }
 
 impl PullGateway {
     pub(crate) fn new(backend: Arc<dyn TransferBackend>, config: DpsConfig, access: FlowAccess) -> PullGateway {
         let (http, documents) = (HttpClient::default(), BoundedClient::for_messages(&config));
         let (logins, transfers) = (TokenClient::new(http.clone()), ServedTransfers::default());
-        PullGateway {
-            backend,
-            config,
-            access,
-            http,
-            logins,
-            documents,
-            transfers,
-            places: Arc::new(Semaphore::new(MAX_OPEN_REQUESTS)),
-        }
+        PullGateway { backend, config, access, http, logins, documents, transfers, places: Places::new() }
     }
 
     /// Whether the gateway answers requests for this path.
@@ -90,11 +76,11 @@ impl PullGateway {
         path.strip_prefix(&self.config.gateway_path).filter(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    pub(crate) async fn respond(&self, request: Request<Incoming>) -> Response {
+    pub(crate) async fn respond(&self, request: Request<Incoming>, connection: &ConsumerConnection) -> Response {
         if request.uri().path() == REFRESH_PATH {
             return Box::pin(self.refresh(request.map(Body::new))).await;
         }
-        self.forward(request).await.unwrap_or_else(|problem| {
+        self.forward(request, connection).await.unwrap_or_else(|problem| {
             let mut response = problem.into_response();
             if response.status() == StatusCode::UNAUTHORIZED {
                 response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -103,17 +89,14 @@ impl PullGateway {
         })
     }
 
-    async fn forward(&self, request: Request<Incoming>) -> Result<Response, Problem> {
+    async fn forward(&self, request: Request<Incoming>, connection: &ConsumerConnection) -> Result<Response, Problem> {
         require_http_1_1(request.version())?;
         let token = flow_token(request.headers())?;
         let id = tokens::claimed_flow(token).ok_or_else(wrong_token)?;
         let transfer = self.find(&id).await?;
         transfer.authenticate(token)?;
-        let [Ok(own), Ok(shared)] = [&transfer.places, &self.places].map(|it| Arc::clone(it).try_acquire_owned())
-        else {
-            return Err(Problem::retry_later("busy", "too many requests are open on this server; retry later"));
-        };
-        self.fetch(&transfer, Pass::new(Arc::clone(&self.backend), id, [own, shared]), request).await
+        let pass = Pass::new(Arc::clone(&self.backend), id, transfer.places.take()?, connection);
+        self.fetch(&transfer, pass, request).await
     }
 
     /// Returns a transfer that this server may serve.

@@ -10,7 +10,7 @@ use tenure_api::{ApiSettings, health, listener::ApiListener, open_requests::clos
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
-use crate::gateway::PullGateway;
+use crate::gateway::{ConsumerConnection, PullGateway};
 
 const HEALTH_PATH: &str = "/healthz";
 
@@ -40,13 +40,15 @@ pub(crate) async fn listen(
         let (Ok(open), closed) = (requests.open(), requests.closed()) else { break };
         let is_allowed = way.protected || settings.identity.is_none();
         let (router, gateway) = if is_allowed { (router.clone(), gateway.clone()) } else { (plain.clone(), None) };
+        let consumer = ConsumerConnection::default();
+        let watched = consumer.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let stays_open = request.uri().path() == HEALTH_PATH || requests.note_request();
             let handler = gateway.as_ref().filter(|gateway| gateway.has_path(request.uri().path())).cloned();
-            let handler = handler.ok_or_else(|| router.clone());
+            let (handler, consumer) = (handler.ok_or_else(|| router.clone()), consumer.clone());
             async move {
                 let response = match handler {
-                    Ok(gateway) => Some(gateway.respond(request).await),
+                    Ok(gateway) => Some(gateway.respond(request, &consumer).await),
                     Err(router) => router.oneshot(request.map(Body::new)).await.ok(),
                 };
                 response
@@ -57,13 +59,18 @@ pub(crate) async fn listen(
         });
         tokio::spawn(async move {
             let mut connection = pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+            let serve = async {
+                tokio::select! {
+                    biased;
+                    _ended = &mut connection => return,
+                    () = closed => connection.as_mut().graceful_shutdown(),
+                }
+                let _ended = connection.await;
+            };
             tokio::select! {
                 biased;
-                _ended = &mut connection => (),
-                () = closed => {
-                    connection.as_mut().graceful_shutdown();
-                    let _ended = connection.await;
-                }
+                () = serve => (),
+                () = watched.stopped() => (),
             }
             drop(open);
         });

@@ -19,8 +19,10 @@ use tenure_document::{
     id::FlowId,
 };
 
+/// The label that names the other participant.
+pub const COUNTERPARTY_LABEL: &str = "counterparty";
 /// The labels that every transfer's flow gets.
-const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
+const LABELS: [&str; 3] = ["dataset", "agreement", COUNTERPARTY_LABEL];
 /// The properties of an asset that hold credentials. Their values are sealed.
 const CREDENTIALS: [&str; 2] = ["authCode", "authorization"];
 const MAX_VALUE_BYTES: usize = 1024;

@@ -15,7 +15,10 @@ use axum::http::{
 };
 use parking_lot::{Mutex, RwLock};
 use tenure_api::{gateway_usage::GatewayUsage, ingest::wrong_token, problem::Problem};
-use tenure_control::{store_entry::Flow, transfer::gateway::Gateway};
+use tenure_control::{
+    store_entry::Flow,
+    transfer::{gateway::Gateway, profile::COUNTERPARTY_LABEL},
+};
 use tenure_document::{
     flow::{
         Document, Reason,
@@ -30,10 +33,10 @@ use tenure_net::{
     reach::Reach,
 };
 use tenure_system::secret::{self, is_same};
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::time::Instant;
 use tracing::warn;
 
-use super::{MAX_TRANSFER_REQUESTS, PullGateway, fetch::CONNECT_TIMEOUT, target::BaseUrl};
+use super::{PullGateway, fetch::CONNECT_TIMEOUT, places::ConsumerPlaces, target::BaseUrl};
 use crate::tokens::TokenSigner;
 
 /// Time after which a transfer's secret files are read again, so that they can be rotated.
@@ -52,8 +55,7 @@ pub(super) struct ServedTransfer {
     pub(super) signer: TokenSigner,
     pub(super) source: Result<AssetSource, Reason>,
     pub(super) meter: Arc<Meter>,
-    /// The places for the transfer's open requests.
-    pub(super) places: Arc<Semaphore>,
+    pub(super) places: ConsumerPlaces,
 }
 
 /// The request to an asset's server, before the consumer's parts are added.
@@ -98,8 +100,7 @@ impl ServedTransfers {
         let mut all = Vec::new();
         self.0.write().retain(|flow, transfer| {
             let meter = &transfer.meter;
-            let is_in_use =
-                Arc::strong_count(transfer) > 1 || transfer.places.available_permits() < MAX_TRANSFER_REQUESTS;
+            let is_in_use = Arc::strong_count(transfer) > 1 || Arc::strong_count(meter) > 1;
             let (bytes, has_succeeded) = (meter.bytes.swap(0, Relaxed), meter.has_succeeded.swap(false, Relaxed));
             let failure = meter.failure.lock().take();
             if is_in_use || bytes > 0 || has_succeeded || failure.is_some() {
@@ -152,10 +153,8 @@ impl PullGateway {
         let source = source.await.map_err(|error| Reason::new(Code::SecretMissing, error.to_string()))?;
         let (signer, loaded_at) = (TokenSigner::new(id, &secret, &options), Instant::now());
         let mut all = self.transfers.0.write();
-        let (meter, places) = match all.get(id) {
-            Some(known) => (Arc::clone(&known.meter), Arc::clone(&known.places)),
-            None => (Arc::default(), Arc::new(Semaphore::new(MAX_TRANSFER_REQUESTS))),
-        };
+        let meter = all.get(id).map(|known| Arc::clone(&known.meter)).unwrap_or_default();
+        let places = self.places.of(flow.document.labels.get(COUNTERPARTY_LABEL).map_or(id.as_str(), String::as_str));
         let transfer = Arc::new(ServedTransfer { flow, loaded_at, secret, options, signer, source, meter, places });
         all.insert(id.clone(), Arc::clone(&transfer));
         Ok(transfer)
