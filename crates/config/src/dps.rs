@@ -15,7 +15,7 @@ use tenure_control::transfer::{
 };
 use tenure_document::{
     base_url::BaseUrl,
-    flow::spec::{BodyLayout, HttpSink, Secret, Span, Text},
+    flow::spec::{BodyLayout, HttpSink, ProxyUrl, Secret, Span, Text},
     id::FlowId,
 };
 use tenure_system::secret;
@@ -43,6 +43,7 @@ pub struct RawDps {
     data: Option<String>,
     url: Option<BaseUrl>,
     reach: Vec<String>,
+    proxy: Option<Text>,
     tls_ca: Option<String>,
     control_plane: Option<BaseUrl>,
     incoming: Option<IncomingCredentials>,
@@ -75,6 +76,8 @@ pub struct DpsConfig {
     pub is_encrypted: bool,
     /// The private networks that the data plane may connect to when a control plane's message supplies the address.
     pub reach: Vec<String>,
+    /// The proxy for the addresses that are neither private nor in `reach`.
+    pub proxy: Option<DpsProxy>,
     /// Additional certificate authorities to trust for receivers and control planes.
     pub tls_ca: Option<String>,
     /// The URL to which notifications are sent, overriding any callback address in a message.
@@ -99,10 +102,30 @@ pub struct DpsConfig {
     pub profiles: BTreeMap<String, Profile>,
 }
 
+/// The value of `dps.proxy`.
+#[derive(Clone, PartialEq, Debug)]
+pub struct DpsProxy {
+    /// The parts of the URL.
+    pub url: ProxyUrl,
+    /// The URL for a transfer's flow, in which it is sealed. A worker therefore needs no setting of its own.
+    pub secret: Secret,
+}
+
+impl DpsProxy {
+    fn of(setting: &Text) -> Result<DpsProxy, String> {
+        let text = match setting {
+            Text::Plain(text) | Text::Literal { text } => text.clone(),
+            Text::Secret(place) => secret::resolve(place).map_err(|reason| reason.detail)?,
+        };
+        Ok(DpsProxy { url: ProxyUrl::parse(&text)?, secret: Secret::Value(text) })
+    }
+}
+
 impl RawDps {
-    /// Replaces the secret path, so that the section can be validated on a machine that does not have that secret.
-    pub(crate) fn with_sample_path(self) -> RawDps {
-        RawDps { path: self.path.map(|_| Secret::Value("0".repeat(MIN_PATH_LENGTH))), ..self }
+    /// Replaces the secrets, so that the section can be validated on a machine that does not have them.
+    pub(crate) fn with_sample_secrets(self) -> RawDps {
+        let proxy = self.proxy.filter(|proxy| proxy.plain().is_some());
+        RawDps { path: self.path.map(|_| Secret::Value("0".repeat(MIN_PATH_LENGTH))), proxy, ..self }
     }
 
     /// Validates the section. `data_listen` is the value of `--data-listen`, which takes precedence over `data`.
@@ -125,6 +148,8 @@ impl RawDps {
             );
         }
         let path = path.and_then(|path| segment(&path).map_err(|why| problems.push(format!("dps.path: {why}"))).ok());
+        let proxy =
+            self.proxy.and_then(|it| DpsProxy::of(&it).map_err(|why| problems.push(format!("dps.proxy: {why}"))).ok());
         let own = data
             .filter(|data| !data.ip().is_unspecified())
             .map(|data| format!("http{}://{data}", if is_encrypted { "s" } else { "" }));
@@ -155,6 +180,7 @@ impl RawDps {
             url,
             is_encrypted,
             reach,
+            proxy,
             tls_ca,
             control_plane,
             incoming,
@@ -246,6 +272,7 @@ impl DpsConfig {
             reach,
             body: BodyLayout::Lines,
             chunked: true,
+            proxy: None,
         }
     }
 }
@@ -266,6 +293,7 @@ mod tests {
             ("gateway-path = '/'".to_owned(), "such as /api/public"),
             ("gateway-path = '/data'".to_owned(), "other routes"),
             ("secrets.dir = 'secrets'".to_owned(), "absolute path"),
+            ("proxy = 'ftp://proxy'".to_owned(), "dps.proxy: must start with http://"),
             ("tokens.ttl = '5ms'".to_owned(), "at least 1s"),
             ("tokens.key.env = 'KEY'".to_owned(), "must be set together"),
             (

@@ -19,7 +19,7 @@ pub use self::{
     advertise::{AdvertiseConfig, HealthProbe, RawAdvertise, ServiceCheck},
     director::{DEFAULT_DIRECTOR_ADDRESS, DirectorConfig, RawDirector},
     dps::{
-        AssetSecrets, DEFAULT_SOURCE_TYPES, DpsConfig, FixedHeader, HTTP_DATA_PROFILES, IncomingCredentials,
+        AssetSecrets, DEFAULT_SOURCE_TYPES, DpsConfig, DpsProxy, FixedHeader, HTTP_DATA_PROFILES, IncomingCredentials,
         OAuth2Client, OfferedOAuth2, OutgoingCredentials, RawDps, RegisterConfig, SignalingApi, TokenSettings,
         TrustedIssuer,
     },

@@ -187,7 +187,7 @@ impl RawConfig {
         let mut problems = Vec::new();
         let api = address("api", self.api.as_deref(), DEFAULT_API_ADDRESS, &mut problems);
         let peer = address("peer", self.peer.as_deref(), DEFAULT_PEER_ADDRESS, &mut problems);
-        let dps = self.dps.with_sample_path().check(self.data_listen, self.tls_cert.is_some(), &mut problems);
+        let dps = self.dps.with_sample_secrets().check(self.data_listen, self.tls_cert.is_some(), &mut problems);
         let (flow_access, node_ports) = (flow_access(self.flow_access), [api.port(), peer.port()]);
         if problems.is_empty() { Ok(Some(LocalDpsConfig { dps, flow_access, node_ports })) } else { Err(problems) }
     }

@@ -10,6 +10,7 @@ use tenure_document::flow::Reason;
 use tenure_net::{
     http::{ConnectionPool, HttpBody, HttpClient, Repeatable, RequestBody, Route},
     oauth2::{ClientCredentials, TokenRequest},
+    proxy::Proxy,
     reach::Reach,
 };
 use tokio::time::timeout;
@@ -37,7 +38,10 @@ impl BoundedClient {
     }
 
     fn new(reach: Reach, config: &DpsConfig) -> BoundedClient {
-        BoundedClient { pool: HttpClient::default().pool(Route::direct(reach, config.tls_ca.clone())) }
+        BoundedClient {
+            pool: HttpClient::default()
+                .pool(Route { proxy: proxy(config), ..Route::direct(reach, config.tls_ca.clone()) }),
+        }
     }
 
     /// Returns a request for an access token, to which this client's restrictions apply.
@@ -85,6 +89,11 @@ impl BoundedClient {
         let body = body.ok_or_else(|| format!("the response is larger than {} KiB", MAX_DOCUMENT_BYTES / 1024))?;
         serde_json::from_slice(&body).map_err(|error| format!("the response is not JSON: {error}"))
     }
+}
+
+/// Returns the proxy for the requests that a server itself sends.
+pub(crate) fn proxy(config: &DpsConfig) -> Option<Proxy> {
+    config.proxy.as_ref().map(|proxy| Proxy { url: proxy.url.clone(), is_for_external_only: true })
 }
 
 /// Completes a request with an optional JSON body.

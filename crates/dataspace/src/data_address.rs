@@ -122,6 +122,7 @@ impl DataAddress {
         let secret = |text: String| Text::Secret(Secret::Value(text));
         let headers: BTreeMap<_, _> = headers.into_iter().map(|(name, value)| (name, secret(value))).collect();
         let (tls_ca, reach) = (config.tls_ca.clone(), Some(config.reach.clone()));
+        let proxy = config.proxy.as_ref().map(|proxy| Text::Secret(proxy.secret.clone()));
         let mut source = HttpSource {
             url: format!("{}://{}", parsed.scheme(), &parsed[Position::BeforeHost..Position::AfterPort]),
             path: Some(secret(parsed[Position::BeforePath..Position::AfterQuery].to_owned())),
@@ -129,6 +130,7 @@ impl DataAddress {
             headers: headers.clone(),
             tls_ca: tls_ca.clone(),
             reach: reach.clone(),
+            proxy: proxy.clone(),
             ..HttpSource::default()
         };
         if !parsed.username().is_empty() {
@@ -136,8 +138,16 @@ impl DataAddress {
             let basic = secret(format!("Basic {}", BASE64_STANDARD.encode(pair)));
             source.headers.entry("authorization".to_owned()).or_insert(basic);
         }
-        let sink =
-            HttpSink { url: secret(url), method, body: BodyLayout::Lines, chunked: is_chunked, headers, tls_ca, reach };
+        let sink = HttpSink {
+            url: secret(url),
+            method,
+            body: BodyLayout::Lines,
+            chunked: is_chunked,
+            headers,
+            tls_ca,
+            reach,
+            proxy,
+        };
         Ok(RemoteAddress { sink, source, renewable: None })
     }
 }

@@ -40,9 +40,14 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of bytes that are kept from the start of a proxy's response. They include the status code.
 const STATUS_BYTES: usize = "HTTP/1.1 200".len();
 
-/// The proxy of a source. Its `Display` form names the proxy's address, and never its login.
+/// The proxy of a source, a sink or the data plane. Its `Display` form names the proxy's address, and never its login.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Proxy(pub ProxyUrl);
+pub struct Proxy {
+    /// The proxy's address and login.
+    pub url: ProxyUrl,
+    /// Whether servers in private networks, and in those that the route lists, are reached without the proxy.
+    pub is_for_external_only: bool,
+}
 
 /// Connects to `host:port`, through the proxy if there is one.
 pub async fn connect(proxy: Option<&Proxy>, address: &str) -> Result<TcpStream, Reason> {
@@ -53,10 +58,19 @@ pub async fn connect(proxy: Option<&Proxy>, address: &str) -> Result<TcpStream, 
 }
 
 impl Proxy {
+    /// Parses the value of a setting named `proxy`.
+    ///
+    /// # Errors
+    /// Fails with `code` if the URL is invalid. The message does not quote the URL.
+    pub fn parse(url: &str, is_for_external_only: bool, code: Code) -> Result<Proxy, Reason> {
+        let url = ProxyUrl::parse(url).map_err(|problem| Reason::new(code, format!("the URL in `proxy` {problem}")))?;
+        Ok(Proxy { url, is_for_external_only })
+    }
+
     /// True if `http://` requests are sent to the proxy itself instead of through a tunnel. HTTP proxies commonly allow
     /// tunnels only to port 443.
     pub(crate) fn forwards_requests(&self) -> bool {
-        self.0.protocol == ProxyProtocol::Http
+        self.url.protocol == ProxyProtocol::Http && !self.is_for_external_only
     }
 
     /// Rewrites a request that has a path and a `Host` header into the form that the proxy forwards.
@@ -74,7 +88,7 @@ impl Proxy {
     pub(crate) async fn dial(&self) -> Result<TcpStream, Reason> {
         let late =
             |_| Reason::new(Code::SourceUnreachable, format!("no connection to {self} within {PROXY_TIMEOUT:?}"));
-        timeout(PROXY_TIMEOUT, dial_named(&self.0.address, &self.to_string(), |_| true)).await.map_err(late)?
+        timeout(PROXY_TIMEOUT, dial_named(&self.url.address, &self.to_string(), |_| true)).await.map_err(late)?
     }
 
     /// Opens a tunnel to `host:port`. The first byte that is read from the result is the upstream's first byte.
@@ -85,8 +99,8 @@ impl Proxy {
 
     /// Returns the error for a proxy that does not accept the flow's login, or the lack of one.
     pub(crate) fn login_refused(&self) -> Reason {
-        let status = if self.forwards_requests() { " (407 Proxy Authentication Required)" } else { "" };
-        let detail = match self.0.login {
+        let status = if self.url.protocol == ProxyProtocol::Http { " (407 Proxy Authentication Required)" } else { "" };
+        let detail = match self.url.login {
             Some(_) => format!("{self} did not accept the login{status}; check the user and the password in `proxy`"),
             None => format!("{self} requires a login{status}; add user:password@ to the URL in `proxy`"),
         };
@@ -102,7 +116,7 @@ impl Proxy {
         let connector = service_fn(move |_: Uri| {
             ready(stream.take().ok_or_else(|| io::Error::other("the connection is already in use")))
         });
-        let opened = match self.0.protocol {
+        let opened = match self.url.protocol {
             ProxyProtocol::Http => {
                 let tunnel =
                     self.authorization().into_iter().fold(Tunnel::new(Uri::default(), connector), Tunnel::with_auth);
@@ -110,7 +124,7 @@ impl Proxy {
             }
             ProxyProtocol::Socks5 => {
                 let mut socks = SocksV5::new(Uri::default(), connector);
-                if let Some((user, password)) = self.0.login.clone() {
+                if let Some((user, password)) = self.url.login.clone() {
                     socks = socks.with_auth(user, password);
                 }
                 socks.oneshot(target).await.map_err(|error| error.to_string())
@@ -124,7 +138,7 @@ impl Proxy {
     /// the library's `error`.
     fn refusal(&self, address: &str, response: &[u8], error: &str) -> Reason {
         let status = response.strip_prefix(b"HTTP/1.").and_then(|rest| StatusCode::from_bytes(rest.get(2..)?).ok());
-        let (code, why) = match (self.0.protocol, status, response) {
+        let (code, why) = match (self.url.protocol, status, response) {
             // In SOCKS5, 0xff means that no login method is acceptable. 2 selects a password, whose result follows.
             (ProxyProtocol::Http, Some(StatusCode::PROXY_AUTHENTICATION_REQUIRED), _)
             | (ProxyProtocol::Socks5, _, [5, 0xff] | [5, 2] | [5, 2, _, 1..=255]) => return self.login_refused(),
@@ -153,7 +167,7 @@ impl Proxy {
 
     /// Returns the value of the header `Proxy-Authorization`, if the proxy's URL has a login.
     fn authorization(&self) -> Option<HeaderValue> {
-        let (user, password) = self.0.login.as_ref()?;
+        let (user, password) = self.url.login.as_ref()?;
         let encoded = BASE64_STANDARD.encode(format!("{user}:{password}"));
         let mut value = HeaderValue::try_from(format!("Basic {encoded}")).expect("Base64 is valid in a header");
         value.set_sensitive(true);
@@ -163,7 +177,7 @@ impl Proxy {
 
 impl fmt::Display for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the proxy {}", self.0.address)
+        write!(f, "the proxy {}", self.url.address)
     }
 }
 

@@ -71,8 +71,7 @@ impl Reach {
     /// Returns whether the client may ask a proxy to connect to `host`.
     ///
     /// Only the proxy learns the address of a name, so a name is treated as public: it requires TLS, which proves that
-    /// the server holds a certificate for the name. That is too weak for the `reach` option, which therefore cannot be
-    /// combined with a proxy.
+    /// the server holds a certificate for the name.
     pub(crate) fn allows_through_proxy(&self, host: &str, is_encrypted: bool) -> bool {
         let is_local =
             host.trim_end_matches('.').rsplit('.').next().is_some_and(|it| it.eq_ignore_ascii_case("localhost"));
@@ -80,6 +79,11 @@ impl Reach {
             Ok(address) => self.allows(address, is_encrypted),
             Err(_) => matches!(self, Reach::Anywhere) || is_encrypted && !is_local,
         }
+    }
+
+    /// Returns whether `address` is in a private network, or in one that is listed.
+    pub(crate) fn is_internal(&self, address: IpAddr) -> bool {
+        !is_public(address.to_canonical()) || matches!(self, Reach::PublicAnd(_)) && self.allows(address, false)
     }
 
     /// Returns whether the client may connect to `address`. `is_encrypted` is true if the connection uses TLS.

@@ -179,7 +179,7 @@ impl Opener for Sources {
             let values = fixed_values(&spec, &secrets, None)?;
             let value = |name: &str| values.value(name);
             let probed = if let Some(proxy) = secrets.proxy(&spec)? {
-                probe(&proxy.0.address, |_| true).await
+                probe(&proxy.url.address, |_| true).await
             } else {
                 // If a login names the server, only the login's own server is known.
                 let of_login = || request::address_of(&spec, &spec.source.side_requests().next()?.url, value);

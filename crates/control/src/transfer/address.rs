@@ -1,6 +1,6 @@
 //! The address of the other participant in a transfer, as given in a control plane's message.
 
-use tenure_document::flow::spec::{HasSecrets, HttpSink, HttpSource, Secret};
+use tenure_document::flow::spec::{HasSecrets, HttpSink, HttpSource, Secret, SourceSettings as _};
 
 use super::renewal::RenewableToken;
 
@@ -51,6 +51,6 @@ impl HasSecrets for RemoteAddress {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         self.sink.change_secrets(change);
         self.renewable.iter_mut().flatten().for_each(|token| token.secrets.change_secrets(change));
-        self.source.headers.values_mut().chain(&mut self.source.path).for_each(|text| text.change_secrets(change));
+        self.source.visit_secrets(&mut |_, secret| change(secret));
     }
 }

@@ -239,11 +239,11 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
         }
         Verb::Started(Some(address)) | Verb::Resume(Some(address)) if transfer.pulls => {
             let RemoteAddress { source, renewable, .. } = checked(address)?;
-            let HttpSource { url, path, method, mut headers, tls_ca, reach, .. } = source;
+            let HttpSource { url, path, method, mut headers, tls_ca, reach, proxy, .. } = source;
             let current = TokenSecrets::of(&flow.document);
             let http = flow.document.source.get_mut::<HttpSource>().ok_or("a pull transfer requires an http source")?;
             headers.extend(http.headers.remove_entry(POSITION_HEADER));
-            *http = HttpSource { url, path, method, headers, tls_ca, reach, ..std::mem::take(http) };
+            *http = HttpSource { url, path, method, headers, tls_ca, reach, proxy, ..std::mem::take(http) };
             if let Some(renewal) = &mut transfer.renewal {
                 let offered = renewable.map(|token| token?.in_profile(&transfer.profile)).transpose()?;
                 set_token(&mut flow.document, renewal, current, offered)?;

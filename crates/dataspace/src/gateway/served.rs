@@ -30,6 +30,7 @@ use tenure_document::{
 use tenure_net::{
     http::{ConnectionPool, HttpClient, Route, header_map, method, shown},
     oauth2::{ClientCredentials, TokenRequest},
+    proxy::Proxy,
     reach::Reach,
 };
 use tenure_system::secret::{self, is_same};
@@ -37,7 +38,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{PullGateway, fetch::CONNECT_TIMEOUT, places::ConsumerPlaces, target::BaseUrl};
-use crate::tokens::TokenSigner;
+use crate::{client, tokens::TokenSigner};
 
 /// Time after which a transfer's secret files are read again, so that they can be rotated.
 const SECRET_TTL: Duration = Duration::from_secs(5);
@@ -147,8 +148,9 @@ impl PullGateway {
         };
         let secret = secret::resolve_async(&serve.token).await?;
         let (http, access) = (self.http.clone(), self.access.clone());
+        let proxy = client::proxy(&self.config);
         let source = tokio::task::spawn_blocking(move || {
-            access.check_source(&document).and_then(|()| AssetSource::of(&document, &http))
+            access.check_source(&document).and_then(|()| AssetSource::of(&document, &http, proxy))
         });
         let source = source.await.map_err(|error| Reason::new(Code::SecretMissing, error.to_string()))?;
         let (signer, loaded_at) = (TokenSigner::new(id, &secret, &options), Instant::now());
@@ -162,8 +164,9 @@ impl PullGateway {
 }
 
 impl AssetSource {
-    /// Reads the source of a built-in profile's flow. May block, because it reads secret files.
-    fn of(document: &Document, client: &HttpClient) -> Result<AssetSource, Reason> {
+    /// Reads the source of a built-in profile's flow. May block, because it reads secret files. `proxy` is the server's
+    /// current one, because a pull transfer can be older than that setting.
+    fn of(document: &Document, client: &HttpClient, proxy: Option<Proxy>) -> Result<AssetSource, Reason> {
         let invalid = || Reason::new(Code::SourceFailed, "the flow's source is not a valid HTTP address");
         let http = document.source.get::<HttpSource>().ok_or_else(invalid)?;
         let value = |text: &Text| match text {
@@ -172,7 +175,10 @@ impl AssetSource {
         };
         let path = http.path.as_ref().map(value).transpose()?.unwrap_or_default();
         let base = BaseUrl::new(format!("{}{path}", http.url).parse().map_err(|_| invalid())?);
-        let route = |ca: &Option<String>| Route::direct(Reach::of(http.reach.as_deref()), ca.clone());
+        let route = |ca: &Option<String>| Route {
+            proxy: proxy.clone(),
+            ..Route::direct(Reach::of(http.reach.as_deref()), ca.clone())
+        };
 
         let mut login = None;
         if let Some((_, LoginParam::Oauth2(it))) = document.logins().next() {

@@ -14,10 +14,14 @@ use tokio::{
 use super::{connection::Connection, destination::Destination, request_body::BoxError};
 use crate::{
     dial::dial_where,
+    names,
     proxy::Proxy,
     reach::Reach,
     tls::{Files, Trust},
 };
+
+/// Timeout for finding out whether a server is internal, before it is reached through the proxy instead.
+const INTERNAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that apply to a connection as a whole. Requests share a connection only if their routes are equal.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,17 +86,29 @@ impl Route {
         self.dial(&Destination { address: address.to_owned(), is_encrypted }, false).await
     }
 
+    /// Returns the proxy, unless the server is reached without it. In a network that requires a proxy, external names
+    /// often do not resolve.
+    async fn proxy_for(&self, to: &Destination) -> Option<&Proxy> {
+        let proxy = self.proxy.as_ref()?;
+        if !proxy.is_for_external_only {
+            return Some(proxy);
+        }
+        let found = timeout(INTERNAL_LOOKUP_TIMEOUT, Box::pin(names::addresses(&to.address))).await;
+        let mut found = found.into_iter().flatten().flatten();
+        (!found.any(|address| self.reach.is_internal(address.ip()))).then_some(proxy)
+    }
+
     /// Opens a TCP connection if the destination is allowed. Also returns the server's IP address, if it is known.
     async fn dial(&self, to: &Destination, is_forwarded: bool) -> Result<(TcpStream, Option<IpAddr>), Reason> {
-        let Some(proxy) = &self.proxy else {
+        let Some(proxy) = self.proxy_for(to).await else {
             let stream = dial_where(&to.address, |ip| self.reach.allows(ip, to.is_encrypted)).await?;
             let server = stream.peer_addr().map_err(|error| self.failed(Code::SourceClosed, to, &error))?.ip();
             return Ok((stream, Some(server)));
         };
         if !self.reach.allows_through_proxy(to.host(), to.is_encrypted) {
             let detail = format!(
-                "cannot connect to {} through {proxy}: the address may be outside the allowed networks; a redirect to \
-                 another server must lead to a public https address",
+                "cannot connect to {} through {proxy}: the address may be outside the allowed networks; with `reach`, or \
+                 after a redirect to another server, it must be a public https address",
                 to.address
             );
             return Err(Reason::new(Code::SourceUnreachable, detail));

@@ -122,7 +122,9 @@ impl TokenRequest {
             Reach::Anywhere => None,
             Reach::PublicAnd(networks) => Some(networks.iter().map(ToString::to_string).collect()),
         };
-        let proxy = proxy.as_ref().map(|proxy| (proxy.forwards_requests(), &proxy.0.address, &proxy.0.login));
+        let proxy = proxy
+            .as_ref()
+            .map(|proxy| (proxy.url.protocol as u8, proxy.is_for_external_only, &proxy.url.address, &proxy.url.login));
         // The route is part of the key, so that a caller gets neither the tokens nor the errors of an endpoint that it
         // reaches differently, or may not reach at all.
         let client = json!([client_id, client_secret, client_auth, key_id]);

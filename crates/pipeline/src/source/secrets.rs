@@ -17,7 +17,7 @@ use tenure_codec::{
 use tenure_document::flow::{
     Document, Reason, Spec,
     reason::Code,
-    spec::{ProxyUrl, REDACTION_KEY, REFRESH_URL_PARAM, Secret, Text},
+    spec::{HttpSource, REDACTION_KEY, REFRESH_URL_PARAM, Secret, Text},
 };
 use tenure_net::proxy::Proxy;
 use tenure_system::{percent, secret};
@@ -130,8 +130,8 @@ impl SourceSecrets {
     /// Returns the proxy that the flow's source names, if any.
     pub fn proxy(&self, document: &Document) -> Result<Option<Proxy>, Reason> {
         let Some(setting) = document.source.proxy() else { return Ok(None) };
-        let invalid = |problem| Reason::new(Code::SourceFailed, format!("the URL in `proxy` {problem}"));
-        ProxyUrl::parse(&self.resolve(setting)?).map(|url| Some(Proxy(url))).map_err(invalid)
+        let has_reach = document.source.get::<HttpSource>().is_some_and(|http| http.reach.is_some());
+        Proxy::parse(&self.resolve(setting)?, has_reach, Code::SourceFailed).map(Some)
     }
 
     /// Returns a function that applies [`SourceSecrets::redact`].

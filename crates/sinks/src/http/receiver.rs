@@ -15,6 +15,7 @@ use tenure_flow_rules::grant::Validity;
 use tenure_net::{
     error_response::HttpErrorResponse,
     http::{Destination, HttpClient, Route, basic_auth, header_map, method, take_destination},
+    proxy::Proxy,
     reach::Reach,
 };
 use tenure_pipeline::{
@@ -41,13 +42,17 @@ pub(super) struct Target {
     headers: HeaderMap,
 }
 
+/// Returns the value of a setting. May block, because it reads secret files.
+fn value(text: &Text) -> Result<String, Reason> {
+    match text {
+        Text::Plain(text) | Text::Literal { text } => Ok(text.clone()),
+        Text::Secret(place) => secret::resolve(place),
+    }
+}
+
 impl Target {
     /// Resolves the URL and the headers. May block, because it reads secret files.
     fn of(sink: &HttpSink, content_type: &str) -> Result<Target, Reason> {
-        let value = |text: &Text| match text {
-            Text::Plain(text) | Text::Literal { text } => Ok(text.clone()),
-            Text::Secret(place) => secret::resolve(place),
-        };
         let uri = value(&sink.url)?
             .parse()
             .map_err(|error| Reason::new(Code::SinkRefuses, format!("invalid sink URL: {error}")))?;
@@ -77,11 +82,16 @@ impl HttpReceiver {
         };
         // Resolve the secrets now, so that a flow with a missing secret does not start reading.
         Target::of(sink, content_type)?;
+        let proxy = sink.proxy.as_ref().map(|url| Proxy::parse(&value(url)?, true, Code::SinkRefuses)).transpose()?;
         Ok(HttpReceiver {
             sink: sink.clone(),
             content_type,
             client,
-            route: Route { is_bulk: true, ..Route::direct(Reach::of(sink.reach.as_deref()), sink.tls_ca.clone()) },
+            route: Route {
+                is_bulk: true,
+                proxy,
+                ..Route::direct(Reach::of(sink.reach.as_deref()), sink.tls_ca.clone())
+            },
             world,
             idle: None.into(),
         })

@@ -10,7 +10,9 @@ use crate::flow::spec::{
     ConnectorInfo, Document, ProblemList, RecordForm, RowField, SINK_METHODS, Secret, Text,
     check::{check_method, check_reach},
     enabled, is_default, is_enabled, placeholders,
+    source::check_proxy,
 };
+use crate::version::Release;
 
 /// A sink that sends records in POST requests, by default one request per batch with one record per line. Any 2xx
 /// response counts as success. After 408, 425, 429, 5xx or a lost connection, the request is sent again with the same
@@ -44,6 +46,10 @@ pub struct HttpSink {
     /// require https, and the listed networks also allow http. Default: no restriction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
+    /// The URL of an HTTP or SOCKS5 proxy for a receiver with a public address, as a string or a secret. Private
+    /// networks, and those in `reach`, are reached without the proxy. Default: connect directly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<Text>,
 }
 
 /// How an `http` sink puts records into requests. In `array` and `record`, a text record becomes a JSON string.
@@ -67,8 +73,8 @@ impl HttpSink {
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[],
-        secret_fields: &["headers.*", "url"],
+        added: &[("sink.http.proxy", Release(0, 5, 0))],
+        secret_fields: &["headers.*", "proxy", "url"],
         row_fields: &[("url.value", RowField::Connection)],
     };
 }
@@ -100,11 +106,13 @@ impl SinkSettings for HttpSink {
         }
         check_method("sink.http.method", self.method.as_deref(), &SINK_METHODS, problems);
         check_reach("sink.http.reach", self.reach.as_deref(), problems);
+        check_proxy("sink.http.proxy", self.proxy.as_ref(), problems);
     }
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
         self.url.visit_secret("url", visit);
+        self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
     }
 
     fn files(&self) -> Vec<&str> {

@@ -103,7 +103,7 @@ pub struct HttpSource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
     /// The URL of an HTTP or SOCKS5 proxy, such as `http://proxy.example.com:3128`, as a string or a secret.
-    /// Cannot be combined with `reach`. Default: connect directly.
+    /// With `reach`, the listed networks are reached without the proxy. Default: connect directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<Text>,
     /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
@@ -136,6 +136,7 @@ impl HttpSource {
             ("source.http.next.parameter", Release(0, 5, 0)),
             ("source.http.next.where", Release(0, 5, 0)),
             ("source.http.next_poll", Release(0, 5, 0)),
+            ("source.http.proxy with source.http.reach", Release(0, 5, 0)),
             ("source.http.rescan", Release(0, 5, 0)),
             ("source.http.until", Release(0, 5, 0)),
         ],
@@ -238,13 +239,6 @@ impl SourceSettings for HttpSource {
         self.check_paging(document, problems);
         check_reach("source.http.reach", self.reach.as_deref(), problems);
         check_proxy("source.http.proxy", self.proxy.as_ref(), problems);
-        if self.proxy.is_some() && self.reach.is_some() {
-            problems.add(
-                "source.http.proxy",
-                "cannot be combined with `reach`: the proxy resolves host names, so Tenure cannot check the \
-                 addresses; restrict them in the proxy instead",
-            );
-        }
         if self.compression.is_some() && document.codec.capabilities().records == RecordForm::Bytes {
             let message = "has no effect with the codec bytes, which copies the body unchanged; remove it";
             problems.add("source.http.compression", message);

@@ -17,6 +17,7 @@ mod settings;
 mod tcp;
 mod websocket;
 
+pub(super) use self::proxy::check_proxy;
 pub use self::{
     broker::{BrokerAddress, BrokerStart, OnGap, TextList},
     compression::Compression,

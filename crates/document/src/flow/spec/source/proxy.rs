@@ -100,7 +100,7 @@ impl Source {
 }
 
 /// Validates a proxy's URL. A secret is not validated until the flow connects.
-pub(super) fn check_proxy(path: &str, proxy: Option<&Text>, problems: &mut ProblemList) {
+pub(in crate::flow::spec) fn check_proxy(path: &str, proxy: Option<&Text>, problems: &mut ProblemList) {
     if let Some(Err(problem)) = proxy.and_then(Text::plain).map(ProxyUrl::parse) {
         problems.add(path, problem);
     }
