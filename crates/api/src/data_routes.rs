@@ -32,7 +32,8 @@ use crate::{
 pub fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
     let endpoint = Endpoint::new(backend, settings);
     // HEAD is refused, because it would otherwise be handled as a GET and replace the flow's reader.
-    let methods = post(receive).get(serve::read).head(async || wrong_method()).fallback(async || wrong_method());
+    let refuse = async || wrong_method("GET, POST");
+    let methods = post(receive).get(serve::read).head(refuse).fallback(refuse);
     Router::new().route("/data/{id}", methods).with_state(Arc::new(endpoint))
 }
 

@@ -67,10 +67,10 @@ pub(crate) struct Endpoint {
     pub(crate) neighbours: OnceLock<Option<NeighbourClients>>,
 }
 
-pub(crate) fn wrong_method() -> Problem {
+pub(crate) fn wrong_method(allowed: &str) -> Problem {
     let detail = "records must be sent with POST to a flow with an ingest source, and read with GET from a flow with a \
         serve sink";
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail)
+    Problem::wrong_method(allowed, detail)
 }
 
 pub(crate) async fn receive_forwarded(

@@ -45,6 +45,9 @@ pub struct ProblemView {
     /// The number of seconds to wait before retrying, sent as the `Retry-After` header.
     #[serde(skip)]
     pub retry_after: Option<u32>,
+    /// The methods that the route accepts, sent as the `Allow` header.
+    #[serde(skip)]
+    pub allow: Option<String>,
 }
 
 /// The `changed` text for a request that failed before it changed anything.
@@ -66,6 +69,7 @@ impl Problem {
             revision: None,
             mistakes: Vec::new(),
             retry_after: None,
+            allow: None,
         }))
     }
 
@@ -88,6 +92,13 @@ impl Problem {
     pub fn retry_after(mut self, seconds: u32) -> Problem {
         self.0.retry_after = Some(seconds);
         self
+    }
+
+    /// Creates the error for a method that is not among the `allowed` ones, which are separated by commas.
+    pub fn wrong_method(allowed: impl Into<String>, detail: impl Into<String>) -> Problem {
+        let mut problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail);
+        problem.0.allow = Some(allowed.into());
+        problem
     }
 
     /// Creates the error for an invalid document.
@@ -196,6 +207,7 @@ impl IntoResponse for Problem {
         if let Some(seconds) = self.retry_after {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
+        headers.extend(self.allow.as_ref().and_then(|allow| Some((header::ALLOW, allow.parse().ok()?))));
         response
     }
 }

@@ -121,7 +121,7 @@ fn holder(endpoint: &Endpoint, id: &FlowId) -> Result<Option<Holder>, Problem> {
     let snapshot = endpoint.backend.read_model().snapshot();
     let flow = match snapshot.flow(endpoint.backend.now(), id) {
         Some(flow) if matches!(flow.record.value.document.sink, Sink::Serve(_)) => flow,
-        Some(flow) if flow.record.value.document.source.capabilities().is_pushed => return Err(wrong_method()),
+        Some(flow) if flow.record.value.document.source.capabilities().is_pushed => return Err(wrong_method("POST")),
         _ if !is_current => return Ok(None),
         _ => {
             let detail = format!("there is no flow {id} with a serve sink");

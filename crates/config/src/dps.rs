@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use serde::Deserialize;
 use tenure_control::transfer::{
     ID_PREFIX,
-    address::HTTP_PULL_PROFILE,
+    address::{HTTP_PULL_PROFILE, HTTP_PUSH_PROFILE},
     monitor::DEFAULT_FAIL_AFTER,
     profile::{OpenEnd, Profile, TransferDirection},
 };
@@ -31,7 +31,7 @@ const DEFAULT_ID: &str = "tenure";
 /// Minimum length of the secret path segment, so that it cannot be guessed.
 const MIN_PATH_LENGTH: usize = 16;
 /// The names of the built-in profiles, which pass on an asset's bytes.
-pub const HTTP_DATA_PROFILES: [&str; 3] = ["HttpData-PUSH", "HttpData-PULL", HTTP_PULL_PROFILE];
+pub const HTTP_DATA_PROFILES: [&str; 4] = ["HttpData-PUSH", "HttpData-PULL", HTTP_PULL_PROFILE, HTTP_PUSH_PROFILE];
 
 /// The `[dps]` section as written, before validation.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -242,8 +242,8 @@ impl DpsConfig {
         let direction = TransferDirection::of(name)
             .filter(|_| has_flow)
             .ok_or("a profile's name must end in `push` or `pull`, and it must have `send`, `receive` or both")?;
-        // Release 0.3.0 had no built-in standard profile, so the operator's own one takes precedence.
-        if is_built_in && profile.send.is_some() && name != HTTP_PULL_PROFILE {
+        // Earlier releases had fewer built-in profiles, so the operator's own ones of the other names take precedence.
+        if is_built_in && profile.send.is_some() && name.starts_with("HttpData-") {
             return Err("dps.http-data already defines `send` for this profile; remove one of the two".to_owned());
         }
         if profile.asset.is_some() && !self.is_built_in(name) {

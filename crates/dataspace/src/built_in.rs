@@ -66,6 +66,11 @@ impl<E: Environment> TransferBuilder<'_, E> {
 
     /// Returns the participants of a transfer with the standard profile, and checks that the consumer's keys may be fetched.
     async fn participants(&self, request: &TransferRequest<'_>) -> Result<Participants, String> {
+        let is_encrypted = self.config.url.as_ref().is_some_and(|url| url.as_str().starts_with("https://"));
+        if !is_encrypted && !self.config.tokens.did_over_http {
+            let fix = "in a test dataspace, set dps.tokens.did-over-http instead";
+            return Err(format!("this transfer profile requires dps.url to start with https://; {fix}"));
+        }
         let provider = request.participant.filter(|id| !id.is_empty()).ok_or("participantId is missing")?;
         let url = did::document_url(request.counterparty, self.config.tokens.did_over_http).ok_or(
             "counterPartyId must be a did:web identifier, because the consumer renews its tokens with a key in that \

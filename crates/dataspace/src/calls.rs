@@ -193,7 +193,7 @@ pub(crate) fn require_method(method: &Method, reads: bool) -> Result<(), Problem
     if *method == wanted {
         return Ok(());
     }
-    Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", format!("use {wanted} for this request")))
+    Err(Problem::wrong_method(wanted.as_str(), format!("use {wanted} for this request")))
 }
 
 /// Converts the error from handling a control plane's request into an error response. If the status is 5xx, the

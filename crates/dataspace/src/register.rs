@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tenure_config::{DpsConfig, RegisterConfig, SignalingApi};
 use tenure_control::{
     control_plane::self_registration::{RegistrationOutcome, RegistrationSchedule, RegistrationStep},
-    transfer::address::HTTP_PULL_PROFILE,
+    transfer::address::STANDARD_PROFILES,
 };
 use tenure_document::text::printable;
 use tenure_system::secret;
@@ -134,11 +134,11 @@ impl Registrar<'_> {
         self.settings.source_types(self.config.http_data)
     }
 
-    /// Returns the profiles to register. The older API cannot request the standard profile.
+    /// Returns the profiles to register. The older API cannot request the standard profiles.
     fn profiles(&self) -> Vec<String> {
         let is_legacy = self.settings.api == SignalingApi::Legacy;
         let mut names = self.config.profile_names();
-        names.retain(|name| !(is_legacy && name == HTTP_PULL_PROFILE));
+        names.retain(|name| !(is_legacy && STANDARD_PROFILES.contains(&name.as_str())));
         names
     }
 

@@ -6,8 +6,10 @@ use super::renewal::RenewableToken;
 
 /// The ID of the standard profile for pull transfers over HTTP.
 pub const HTTP_PULL_PROFILE: &str = "https://w3id.org/dspace-sig/profile/http-pull";
+/// The ID of the standard profile for push transfers over HTTP.
+pub const HTTP_PUSH_PROFILE: &str = "https://w3id.org/dspace-sig/profile/http-push";
 /// The IDs of the standard transfer profiles, which require https.
-const HTTPS_ONLY: [&str; 2] = ["https://w3id.org/dspace-sig/profile/http-push", HTTP_PULL_PROFILE];
+pub const STANDARD_PROFILES: [&str; 2] = [HTTP_PUSH_PROFILE, HTTP_PULL_PROFILE];
 
 /// The address that a provider pushes data to, or that a consumer pulls data from.
 ///
@@ -30,7 +32,7 @@ impl RemoteAddress {
     /// # Errors
     /// Fails if the profile requires https and the address does not use it.
     pub fn in_profile(self, profile: &str) -> Result<RemoteAddress, String> {
-        if HTTPS_ONLY.contains(&profile) && !self.source.url.starts_with("https://") {
+        if STANDARD_PROFILES.contains(&profile) && !self.source.url.starts_with("https://") {
             return Err("dataAddress.endpoint must be https for this transfer profile".to_owned());
         }
         Ok(self)
@@ -40,7 +42,7 @@ impl RemoteAddress {
 impl RenewableToken {
     /// Checks that a transfer with the named profile may use this token's refresh endpoint.
     pub(super) fn in_profile(self, profile: &str) -> Result<RenewableToken, String> {
-        if HTTPS_ONLY.contains(&profile) && !self.is_encrypted {
+        if STANDARD_PROFILES.contains(&profile) && !self.is_encrypted {
             return Err("the property refreshEndpoint must be https for this transfer profile".to_owned());
         }
         Ok(self)

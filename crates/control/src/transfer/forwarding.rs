@@ -14,6 +14,11 @@ pub enum SentMethod {
 }
 
 impl SentMethod {
+    /// Returns the methods that a consumer may use.
+    pub fn allowed(own: &str, is_forwarded: bool) -> Vec<&'static str> {
+        FORWARDED_METHODS.into_iter().filter(|wanted| SentMethod::choose(wanted, own, is_forwarded).is_some()).collect()
+    }
+
     /// Chooses between the consumer's method `wanted` and the asset's method `own`. Returns `None` if the asset does not
     /// accept the consumer's method.
     pub fn choose(wanted: &str, own: &str, is_forwarded: bool) -> Option<SentMethod> {

@@ -157,7 +157,8 @@ impl Call {
             Some(SentMethod::Assets) => source.method.clone(),
             None => {
                 let detail = format!("this asset does not accept the method {}", head.method);
-                return Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail));
+                let allowed = SentMethod::allowed(source.method.as_str(), options.forwarded.method);
+                return Err(Problem::wrong_method(allowed.join(", "), detail));
             }
         };
         let mut headers = HeaderMap::new();

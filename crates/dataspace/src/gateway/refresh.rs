@@ -45,7 +45,7 @@ impl PullGateway {
             Ok(tokens) => (StatusCode::OK, tokens),
             Err(Refusal(status, code, why)) => (status, json!({ "error": code, "error_description": why })),
         };
-        (status, [(header::CACHE_CONTROL, "no-store")], Json(body)).into_response()
+        (status, [(header::CACHE_CONTROL, "no-store"), (header::ALLOW, "POST")], Json(body)).into_response()
     }
 
     async fn renew(&self, request: Request<Body>) -> Result<Value, Refusal> {

@@ -39,9 +39,15 @@ const WITHHELD_HEADERS: [&str; 4] = ["set-cookie", "alt-svc", "keep-alive", "str
 
 /// Records a failure of the asset's server for the flow's status, and returns the error for the consumer.
 pub(super) fn source_failed(transfer: &ServedTransfer, reason: Reason) -> Problem {
-    let is_busy = reason.code == Code::Paced;
+    let problem = match reason.code {
+        Code::Paced => Problem::retry_later("busy", "this server has too many connections"),
+        _ if reason.is_timeout => {
+            Problem::new(StatusCode::GATEWAY_TIMEOUT, "source_failed", "the asset's server did not respond in time")
+        }
+        _ => serve::source_failed(),
+    };
     transfer.meter.failed(reason);
-    if is_busy { Problem::retry_later("busy", "this server has too many connections") } else { serve::source_failed() }
+    problem
 }
 
 /// Returns the response for the consumer. `is_chosen` is true if the consumer has chosen any part of the request.
@@ -80,6 +86,7 @@ pub(super) fn pass_on(
     let mut headers = if is_transparent { end_to_end(&head.headers) } else { of_body(status, &head.headers) };
     for (_, value) in headers.iter_mut().filter(|(name, _)| URL_HEADERS.contains(name)) {
         source.base.hide_query(value);
+        source.base.relocate(value, &transfer.public_url);
     }
     headers.extend(serve::DATA_HEADERS);
     let (meter, place) = (Arc::clone(&transfer.meter), source.place.clone());

@@ -11,7 +11,7 @@ use std::{
 
 use axum::http::{
     HeaderMap, HeaderValue, Method, StatusCode,
-    header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL},
+    header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, VIA},
 };
 use parking_lot::{Mutex, RwLock};
 use tenure_api::{gateway_usage::GatewayUsage, ingest::wrong_token, problem::Problem};
@@ -55,6 +55,8 @@ pub(super) struct ServedTransfer {
     pub(super) options: Gateway,
     pub(super) signer: TokenSigner,
     pub(super) source: Result<AssetSource, Reason>,
+    /// The URL at which consumers reach the gateway.
+    pub(super) public_url: String,
     pub(super) meter: Arc<Meter>,
     pub(super) places: ConsumerPlaces,
 }
@@ -157,7 +159,10 @@ impl PullGateway {
         let mut all = self.transfers.0.write();
         let meter = all.get(id).map(|known| Arc::clone(&known.meter)).unwrap_or_default();
         let places = self.places.of(flow.document.labels.get(COUNTERPARTY_LABEL).map_or(id.as_str(), String::as_str));
-        let transfer = Arc::new(ServedTransfer { flow, loaded_at, secret, options, signer, source, meter, places });
+        let public_url =
+            format!("{}{}", self.config.url.as_ref().map_or("", |url| url.as_str()), self.config.gateway_path);
+        let transfer =
+            Arc::new(ServedTransfer { flow, loaded_at, secret, options, signer, source, public_url, meter, places });
         all.insert(id.clone(), Arc::clone(&transfer));
         Ok(transfer)
     }
@@ -188,7 +193,7 @@ impl AssetSource {
         }
         let private = http.headers.iter().map(|(name, text)| Ok((name, value(text)?)));
         let private = header_map(private.collect::<Result<Vec<_>, Reason>>()?.into_iter())?;
-        let public = [(ACCEPT, "*/*"), (ACCEPT_ENCODING, "identity"), (CACHE_CONTROL, "no-cache")];
+        let public = [(ACCEPT, "*/*"), (ACCEPT_ENCODING, "identity"), (CACHE_CONTROL, "no-cache"), (VIA, "1.1 tenure")];
         Ok(AssetSource {
             base,
             place: shown(&http.url),

@@ -80,6 +80,26 @@ impl BaseUrl {
         }
     }
 
+    /// Makes the URLs below this one in a header such as `Link` point to the gateway, which is at `public`.
+    pub(super) fn relocate(&self, value: &mut HeaderValue, public: &str) {
+        let relocated = |url: &str| {
+            let path = self.uri.path().trim_end_matches('/');
+            let is_path = url.starts_with('/') && !url.starts_with("//");
+            let rest = url.strip_prefix(if is_path { path } else { &self.directory });
+            let rest = rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));
+            rest.map_or_else(|| url.to_owned(), |rest| format!("{public}{rest}"))
+        };
+        let Ok(text) = value.to_str() else { return };
+        let text = match text.trim_start().starts_with('<') {
+            true => {
+                let link = |part: &str| part.split_once('>').map(|(url, rest)| format!("{}>{rest}", relocated(url)));
+                Vec::from_iter(text.split('<').map(|part| link(part).unwrap_or_else(|| part.to_owned()))).join("<")
+            }
+            false => relocated(text),
+        };
+        *value = HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""));
+    }
+
     /// Whether `uri`, such as the target of a redirect, is this URL or is below it, and keeps the asset's query.
     pub(super) fn contains(&self, uri: &Uri) -> bool {
         let keeps_query = self.uri.query().filter(|own| !own.is_empty()).is_none_or(|own| {
@@ -148,6 +168,24 @@ mod tests {
 
     fn base(url: &str) -> BaseUrl {
         BaseUrl::new(url.parse().unwrap())
+    }
+
+    #[test]
+    fn only_the_urls_below_the_assets_are_made_to_point_to_the_gateway() {
+        for (header, expected) in [
+            (
+                "<http://b/api/a?p=2>; rel=next, </api?p=9>; rel=last",
+                "<https://g/d/a?p=2>; rel=next, <https://g/d?p=9>; rel=last",
+            ),
+            ("http://b/api", "https://g/d"),
+            ("/api/a", "https://g/d/a"),
+            ("http://b/api-2/a", "http://b/api-2/a"),
+            ("https://other/?from=http://b/api", "https://other/?from=http://b/api"),
+        ] {
+            let mut value = HeaderValue::from_static(header);
+            BaseUrl::new(Uri::from_static("http://b/api/")).relocate(&mut value, "https://g/d");
+            assert_eq!(value, expected);
+        }
     }
 
     #[test]

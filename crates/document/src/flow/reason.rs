@@ -356,6 +356,8 @@ pub struct Reason {
     /// Whether the upstream has told the flow that the connection ends, so that all of its data has arrived. Any other
     /// failure of a connection may have begun long before it was noticed. This is not sent to other nodes.
     pub is_announced: bool,
+    /// Whether an HTTP server has not responded in time. This is not sent to other nodes.
+    pub is_timeout: bool,
     /// The status of the HTTP response that is the cause, if there is one.
     pub status: Option<u16>,
 }
@@ -391,7 +393,13 @@ impl From<WireReason> for Reason {
 impl Reason {
     /// Creates a reason. Control characters in `detail` are escaped, because it may contain text from an upstream.
     pub fn new(code: Code, detail: impl Into<String>) -> Reason {
-        Reason { code, detail: printable(&detail.into()).into_owned(), is_announced: false, status: None }
+        Reason {
+            code,
+            detail: printable(&detail.into()).into_owned(),
+            is_announced: false,
+            is_timeout: false,
+            status: None,
+        }
     }
 
     /// Sets [`Reason::is_announced`].

@@ -152,7 +152,7 @@ impl ConnectionPool {
             limit = response_timeout(unsent, timeouts) => {
                 let fix = "for a long poll or a slow stream, raise `source.http.response_timeout`";
                 let why = format!("connected, but no response within {limit:?}; {fix}");
-                Err(self.route.failed(Code::SourceUnreachable, to, &why))
+                Err(Reason { is_timeout: true, ..self.route.failed(Code::SourceUnreachable, to, &why) })
             }
         }
     }

@@ -55,7 +55,10 @@ impl Route {
         B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let late = |_| self.failed(Code::SourceUnreachable, to, &format_args!("no connection within {limit:?}"));
+        let late = |_| Reason {
+            is_timeout: true,
+            ..self.failed(Code::SourceUnreachable, to, &format_args!("no connection within {limit:?}"))
+        };
         let (stream, server) = timeout(limit, self.dial(to, self.forwarder(to).is_some())).await.map_err(late)??;
         let stream = wrap(stream).map_err(|error| self.failed(Code::SourceClosed, to, &error))?;
         let connection = if to.is_encrypted {
