@@ -11,6 +11,7 @@ mod environment;
 #[cfg(test)]
 mod mock;
 pub mod msk;
+pub mod object_read;
 mod provider;
 pub mod rds;
 mod rejection;

@@ -1,5 +1,6 @@
 //! Configures the `object_store` client of one S3 bucket with this crate's endpoints, credentials and HTTP client.
 
+pub mod external;
 mod failure;
 mod transport;
 
@@ -18,6 +19,7 @@ use crate::{
     credentials::Credentials,
     endpoint::{Endpoint, configured_url, domain},
     environment::{Environment, Misconfigured},
+    object_read::bucket_url_at,
     provider::Provider,
 };
 
@@ -153,9 +155,7 @@ fn standard_url(environment: &Environment, bucket: &str, region: &str) -> Result
     let fips = if environment.flag("AWS_USE_FIPS_ENDPOINT")? { "-fips" } else { "" };
     let stack = if environment.flag("AWS_USE_DUALSTACK_ENDPOINT")? { ".dualstack" } else { "" };
     let host = format!("s3{fips}{stack}.{region}.{}", domain(region, false));
-    // The certificate of S3 covers only one further label, so a name with dots must go into the path.
-    let is_label = bucket.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
-    Ok(if is_label { format!("https://{bucket}.{host}") } else { format!("https://{host}/{bucket}") })
+    Ok(bucket_url_at(&host, bucket))
 }
 
 #[cfg(test)]

@@ -273,6 +273,7 @@ impl DpsConfig {
             body: BodyLayout::Lines,
             chunked: true,
             proxy: None,
+            s3: None,
         }
     }
 }

@@ -147,6 +147,7 @@ impl DataAddress {
             tls_ca,
             reach,
             proxy,
+            s3: None,
         };
         Ok(RemoteAddress { sink, source, renewable: None })
     }

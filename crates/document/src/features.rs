@@ -7,7 +7,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
     catalog::{CatalogDocument, TemplateValue},
-    flow::{Document, spec::SINK_FEATURES},
+    flow::{
+        Document,
+        spec::{SINK_FEATURES, Sink},
+    },
 };
 
 /// The feature that a flow with `ndjson.decode` needs.
@@ -37,7 +40,8 @@ impl Features {
     /// Returns the features that a node needs to run a flow.
     pub fn of_flow(document: &Document) -> Features {
         let decode = document.codec.binary_format().map(|_| DECODE);
-        Features::named([document.source.kind(), document.sink.kind()].into_iter().chain(decode))
+        let s3 = matches!(&document.sink, Sink::Http(http) if http.s3.is_some()).then_some("s3");
+        Features::named([document.source.kind(), document.sink.kind()].into_iter().chain(decode).chain(s3))
     }
 
     /// Returns the features that a node needs to run the flows of a catalog.

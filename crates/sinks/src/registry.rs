@@ -221,7 +221,7 @@ impl Registry {
                 let receiver = HttpReceiver::new(sink, &spec.codec, self.http.clone(), Arc::clone(&self.world))?;
                 let no_spool = || Reason::new(Code::SinkRefuses, "`chunked: false` needs a node's spool directory");
                 let files = (!sink.chunked).then(|| self.body_files.get().cloned().ok_or_else(no_spool)).transpose()?;
-                Arc::new(Driven(Arc::new(Upload(receiver, files))))
+                Arc::new(Driven(Arc::new(Upload(Arc::new(receiver), files))))
             }
             Sink::Http(sink) => {
                 let checkpoints = self.checkpoints.get().cloned();

@@ -17,12 +17,13 @@ use hyper::{
         HeaderName, HeaderValue, IF_NONE_MATCH, LOCATION, RANGE, RETRY_AFTER, TRANSFER_ENCODING,
     },
 };
+use tenure_aws::{Credentials, object_read::ObjectReader};
 use tenure_codec::compression::Decompressor;
 use tenure_document::flow::{
     Reason,
     guarantees::stops_on_lease_loss,
     reason::Code,
-    spec::{BinaryFormat, Codec, Compression, Document, HttpSource, NextPage, RecordForm, Text},
+    spec::{BinaryFormat, Codec, Compression, Document, HttpSource, NextPage, RecordForm, S3Read, Text},
 };
 use tenure_net::{
     download::Download,
@@ -314,7 +315,11 @@ impl<'d> Get<'d> {
         let mut body = self.body.as_ref();
         let mut method = method(self.http.method.as_deref(), if body.is_some() { Method::POST } else { Method::GET });
         for _ in 0..=MAX_REDIRECTS {
-            let mut reply = pool.send(self.request(&method, &uri, body, is_own), Some(timeouts)).await?;
+            let mut request = self.request(&method, &uri, body, is_own);
+            if let Some(s3) = self.http.s3.as_deref().filter(|_| is_own) {
+                request.headers_mut().extend(Box::pin(self.s3_signature(s3, &uri)).await?);
+            }
+            let mut reply = pool.send(request, Some(timeouts)).await?;
             let Some(next) = redirect::target(&uri, &reply) else {
                 reply.extensions_mut().insert(uri);
                 return Ok(reply);
@@ -351,6 +356,13 @@ impl<'d> Get<'d> {
             uri = next;
         }
         Err(self.failed(&format!("redirects more than {MAX_REDIRECTS} times")))
+    }
+
+    async fn s3_signature(&self, s3: &S3Read, uri: &Uri) -> Result<HeaderMap, Reason> {
+        let keys = s3.keys.as_ref().map(|keys| keys.resolve(|key| self.secrets.value(key).map(str::to_owned)));
+        let keys = keys.transpose()?.map(|(id, secret, token)| Credentials::new(id, secret, token));
+        let headers = ObjectReader { region: s3.region.clone(), keys }.headers(&uri.to_string()).await;
+        header_map(headers.map_err(|error| Reason::new(Code::SecretMissing, error.to_string()))?.into_iter())
     }
 
     /// Builds the first request, or one that follows a redirect. `is_own` is true for the server in the flow's URL.

@@ -57,8 +57,19 @@ impl SendProgress {
         self.is_sent.load(Ordering::Relaxed)
     }
 
+    /// Completes when the receiver has kept the request waiting for too long, and returns what the receiver failed to do.
+    pub(super) async fn stalled(&self, world: &dyn World) -> &'static str {
+        loop {
+            let waited = self.waiting_since().map_or(Duration::ZERO, |since| world.now().since(since));
+            if waited >= RECEIVER_TIMEOUT {
+                return if self.is_sent() { "was sent the entire body, but did not respond" } else { "read no data" };
+            }
+            world.sleep(RECEIVER_TIMEOUT - waited).await;
+        }
+    }
+
     /// Returns since when the request has been waiting for the peer, either to read or to respond.
-    pub(super) fn waiting_since(&self) -> Option<Moment> {
+    fn waiting_since(&self) -> Option<Moment> {
         let is_waiting = self.is_sent() || self.is_blocked.load(Ordering::Relaxed);
         Some(Moment(self.last_write.load(Ordering::Relaxed))).filter(|last| is_waiting && last.0 > 0)
     }
@@ -106,6 +117,23 @@ where
         // end of the response body.
         while head.status.is_success() && poll_fn(|cx| self.0.poll_frame(&mut body, cx)).await.transpose()?.is_some() {}
         Ok(head)
+    }
+
+    /// Sends a request, and returns the response with about the first `limit` bytes of its body.
+    #[cfg(feature = "s3")]
+    pub(super) async fn exchange(
+        &mut self,
+        request: Request<B>,
+        limit: usize,
+    ) -> hyper::Result<hyper::Response<Vec<u8>>> {
+        let (head, mut body) = self.0.send(request).await.map_err(|error| error.into_error())?.into_parts();
+        let mut read = Vec::new();
+        while read.len() < limit
+            && let Some(frame) = poll_fn(|cx| self.0.poll_frame(&mut body, cx)).await
+        {
+            read.extend(frame?.into_data().unwrap_or_default());
+        }
+        Ok(hyper::Response::from_parts(head, read))
     }
 }
 

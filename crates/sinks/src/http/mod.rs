@@ -3,6 +3,8 @@
 mod body_file;
 mod connection;
 mod content;
+#[cfg(feature = "s3")]
+mod object;
 mod receiver;
 mod upload;
 

@@ -9,7 +9,7 @@ use hyper::{HeaderMap, Method, Request, Uri, body::Body, header::RETRY_AFTER, ht
 use tenure_document::flow::{
     Reason,
     reason::Code,
-    spec::{BodyLayout, Codec, HttpSink, RecordForm, Secret, Text},
+    spec::{BodyLayout, Codec, HttpSink, RecordForm, S3Write, Secret, Text},
 };
 use tenure_flow_rules::grant::Validity;
 use tenure_net::{
@@ -51,6 +51,11 @@ fn value(text: &Text) -> Result<String, Reason> {
 }
 
 impl Target {
+    #[cfg(feature = "s3")]
+    pub(super) fn url(&self) -> String {
+        self.uri.to_string()
+    }
+
     /// Resolves the URL and the headers. May block, because it reads secret files.
     fn of(sink: &HttpSink, content_type: &str) -> Result<Target, Reason> {
         let uri = value(&sink.url)?
@@ -95,6 +100,11 @@ impl HttpReceiver {
             world,
             idle: None.into(),
         })
+    }
+
+    /// Returns the object in S3 that the sink writes. Unlike those in the flow's document, its keys are not sealed.
+    pub(super) fn object(&self) -> Option<&S3Write> {
+        self.sink.s3.as_deref()
     }
 
     /// Resolves the URL and the headers for one request. Secret files are read each time, because an access token may

@@ -9,7 +9,6 @@ use std::{
     pin::Pin,
     sync::{Arc, OnceLock, atomic::Ordering},
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -25,7 +24,6 @@ use tenure_pipeline::{
     gauge::PipelinePhase,
     sink::driver::{DrivenFlow, FlowDriver, lease_unconfirmed},
     source::OPEN_TIMEOUT,
-    world::World,
 };
 
 use super::{
@@ -36,7 +34,7 @@ use super::{
 };
 
 /// Copies the body of a flow's source to a receiver. It has [`BodyFiles`] if the receiver requires a length.
-pub(crate) struct Upload(pub(crate) HttpReceiver, pub(crate) Option<Arc<BodyFiles>>);
+pub(crate) struct Upload(pub(crate) Arc<HttpReceiver>, pub(crate) Option<Arc<BodyFiles>>);
 
 impl FlowDriver for Upload {
     fn run<'a>(&'a self, flow: &'a DrivenFlow) -> BoxFuture<'a, Exit> {
@@ -70,6 +68,13 @@ impl FlowDriver for Upload {
 impl Upload {
     /// Sends the request. Succeeds only if the receiver's 2xx response ends after the entire body was sent.
     async fn send(&self, download: Download, flow: &DrivenFlow) -> Result<(), Reason> {
+        match self.0.object() {
+            #[cfg(feature = "s3")]
+            Some(object) => return super::object::store(&self.0, object, download, flow).await,
+            #[cfg(not(feature = "s3"))]
+            Some(_) => return Err(crate::built::not_built("s3")),
+            None => (),
+        }
         let DrivenFlow { world, gauge, grant, .. } = flow;
         let unreachable = |detail: String| Reason::new(Code::SinkUnreachable, detail);
         let content = match self.1.as_ref().filter(|_| download.length.is_none()) {
@@ -108,7 +113,7 @@ impl Upload {
         let response = tokio::select! {
             biased;
             response = connection.send(request.map(|_| body)) => response,
-            what = stalled(&progress, &**world) => {
+            what = progress.stalled(&**world) => {
                 return Err(unreachable(format!("the receiver at {address} {what} for {RECEIVER_TIMEOUT:?}")));
             }
         };
@@ -127,17 +132,6 @@ impl Upload {
             return Err(Reason::new(Code::SinkRefuses, detail));
         }
         Ok(())
-    }
-}
-
-/// Completes when the receiver has kept the upload waiting for too long, and returns what the receiver failed to do.
-async fn stalled(progress: &SendProgress, world: &dyn World) -> &'static str {
-    loop {
-        let waited = progress.waiting_since().map_or(Duration::ZERO, |since| world.now().since(since));
-        if waited >= RECEIVER_TIMEOUT {
-            return if progress.is_sent() { "was sent the entire body, but did not respond" } else { "read no data" };
-        }
-        world.sleep(RECEIVER_TIMEOUT - waited).await;
     }
 }
 

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{PositionStore, SinkCapabilities, SinkSettings};
 use crate::flow::spec::{
-    ConnectorInfo, Document, ProblemList, RecordForm, RowField, SINK_METHODS, Secret, Text,
+    ConnectorInfo, Document, ProblemList, RecordForm, RowField, S3Write, SINK_METHODS, Secret, Text,
     check::{check_method, check_reach},
-    enabled, is_default, is_enabled, placeholders,
+    enabled, is_default, is_enabled, is_s3_object_name, placeholders,
+    s3_object::check_region,
     source::check_proxy,
 };
 use crate::version::Release;
@@ -50,6 +51,10 @@ pub struct HttpSink {
     /// networks, and those in `reach`, are reached without the proxy. Default: connect directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<Text>,
+    /// Stores the body as an object in Amazon S3 or a compatible store. `url` is then the URL of the bucket, or of a
+    /// folder in it. Requires the `bytes` codec and a `finite` source. Default: an ordinary request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub s3: Option<Box<S3Write>>,
 }
 
 /// How an `http` sink puts records into requests. In `array` and `record`, a text record becomes a JSON string.
@@ -73,8 +78,8 @@ impl HttpSink {
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[("sink.http.proxy", Release(0, 5, 0))],
-        secret_fields: &["headers.*", "proxy", "url"],
+        added: &[("sink.http.proxy", Release(0, 5, 0)), ("sink.http.s3", Release(0, 5, 0))],
+        secret_fields: &["headers.*", "proxy", "s3.keys.*", "url"],
         row_fields: &[("url.value", RowField::Connection)],
     };
 }
@@ -107,12 +112,25 @@ impl SinkSettings for HttpSink {
         check_method("sink.http.method", self.method.as_deref(), &SINK_METHODS, problems);
         check_reach("sink.http.reach", self.reach.as_deref(), problems);
         check_proxy("sink.http.proxy", self.proxy.as_ref(), problems);
+        let Some(s3) = &self.s3 else { return };
+        check_region("sink.http.s3.region", &s3.region, problems);
+        if !is_s3_object_name(&s3.name) {
+            problems
+                .add("sink.http.s3.name", "must have no control character, and no segment that is empty, `.` or `..`");
+        }
+        if !(document.is_upload() && document.source.finite) || self.method.is_some() || !self.headers.is_empty() {
+            problems.add(
+                "sink.http.s3",
+                "requires the codec bytes and a finite source, and allows no `method` or `headers`",
+            );
+        }
     }
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
         self.url.visit_secret("url", visit);
         self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
+        self.s3.iter_mut().for_each(|s3| s3.keys.visit_secrets(visit));
     }
 
     fn files(&self) -> Vec<&str> {

@@ -19,9 +19,11 @@ use crate::{
         guarantees::Replay,
         spec::{
             Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList, RecordForm, RowField,
-            SOURCE_METHODS, Secret, Span, Text,
+            S3Read, SOURCE_METHODS, Secret, Span, Text,
             check::{check_interval, check_method, check_own_certificate, check_reach, check_timeout},
-            is_default, placeholders, server_part,
+            is_default, placeholders,
+            s3_object::check_region,
+            server_part,
         },
     },
     moment::Rng,
@@ -121,6 +123,10 @@ pub struct HttpSource {
     /// to a public https address. Default: no restriction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
+    /// Signs each request for Amazon S3 or a compatible store, so that the URL can be that of a private object. Default:
+    /// no signature.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub s3: Option<Box<S3Read>>,
     /// See [`SourceCapabilities::is_history`]. No document can set this.
     #[serde(skip)]
     pub is_history: bool,
@@ -138,9 +144,10 @@ impl HttpSource {
             ("source.http.next_poll", Release(0, 5, 0)),
             ("source.http.proxy with source.http.reach", Release(0, 5, 0)),
             ("source.http.rescan", Release(0, 5, 0)),
+            ("source.http.s3", Release(0, 5, 0)),
             ("source.http.until", Release(0, 5, 0)),
         ],
-        secret_fields: &["headers.*", "path", "proxy"],
+        secret_fields: &["headers.*", "path", "proxy", "s3.keys.*"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("events", RowField::TEXT),
@@ -239,6 +246,12 @@ impl SourceSettings for HttpSource {
         self.check_paging(document, problems);
         check_reach("source.http.reach", self.reach.as_deref(), problems);
         check_proxy("source.http.proxy", self.proxy.as_ref(), problems);
+        if let Some(s3) = &self.s3 {
+            check_region("source.http.s3.region", &s3.region, problems);
+            if self.body.is_some() || self.method.as_ref().is_some_and(|method| !method.eq_ignore_ascii_case("GET")) {
+                problems.add("source.http.s3", "signs only GET requests; remove `body` and `method`");
+            }
+        }
         if self.compression.is_some() && document.codec.capabilities().records == RecordForm::Bytes {
             let message = "has no effect with the codec bytes, which copies the body unchanged; remove it";
             problems.add("source.http.compression", message);
@@ -263,6 +276,11 @@ impl SourceSettings for HttpSource {
         self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
         self.path.iter_mut().for_each(|path| path.visit_secret("path", visit));
         self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
+        self.s3.iter_mut().flat_map(|s3| &mut s3.keys).for_each(|keys| keys.visit_secrets(visit));
+    }
+
+    fn uses_aws_credentials(&self) -> bool {
+        self.s3.as_ref().is_some_and(|s3| s3.keys.is_none())
     }
 
     fn proxy(&self) -> Option<&Text> {
