@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use serde::Deserialize;
 use tenure_control::transfer::{
     ID_PREFIX,
-    address::{HTTP_PULL_PROFILE, HTTP_PUSH_PROFILE},
+    address::{HTTP_PULL_PROFILE, HTTP_PUSH_PROFILE, S3_PUSH_PROFILE},
     monitor::DEFAULT_FAIL_AFTER,
     profile::{OpenEnd, Profile, TransferDirection},
 };
@@ -31,7 +31,8 @@ const DEFAULT_ID: &str = "tenure";
 /// Minimum length of the secret path segment, so that it cannot be guessed.
 const MIN_PATH_LENGTH: usize = 16;
 /// The names of the built-in profiles, which pass on an asset's bytes.
-pub const HTTP_DATA_PROFILES: [&str; 4] = ["HttpData-PUSH", "HttpData-PULL", HTTP_PULL_PROFILE, HTTP_PUSH_PROFILE];
+pub const HTTP_DATA_PROFILES: [&str; 5] =
+    ["HttpData-PUSH", "HttpData-PULL", HTTP_PULL_PROFILE, HTTP_PUSH_PROFILE, S3_PUSH_PROFILE];
 
 /// The `[dps]` section as written, before validation.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -231,6 +232,7 @@ impl DpsConfig {
         let is_reachable = self.data.is_some() && self.url.is_some();
         self.http_data
             && HTTP_DATA_PROFILES.contains(&name)
+            && (name != S3_PUSH_PROFILE || gateway::CAN_WRITE_TO_S3)
             && (is_reachable || TransferDirection::of(name) == Some(TransferDirection::Push))
             && self.profiles.get(name).is_none_or(|profile| profile.send.is_none())
     }

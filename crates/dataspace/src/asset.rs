@@ -12,6 +12,7 @@ use crate::{
     builder::{Environment, SecretKind},
     data_address::{DataAddress, NON_CHUNKED, REQUEST_PROPERTIES, auth_header, without_namespace},
     message::Message,
+    s3_address::{S3_PROPERTIES, S3Address, below},
 };
 
 /// The type of address whose errors and headers are passed on to the consumer.
@@ -30,6 +31,7 @@ const SECRET_PROPERTIES: [&str; 7] = [
 /// short lifetime.
 const WITHOUT_EFFECT: [&str; 8] =
     ["type", "@type", "name", "description", "keyName", "contentType", "oauth2:validity", NON_CHUNKED];
+const HEADERS: &str = "header:NAME";
 const NON_FINITE: &str = "isNonFinite";
 const PRIVATE_KEY: &str = "oauth2:privateKeyName";
 /// The name of the flow's parameter that holds the OAuth 2.0 token.
@@ -41,6 +43,8 @@ pub(crate) struct Asset {
     pub(crate) address: DataAddress,
     pub(crate) forwarded: Forwarded,
     pub(crate) is_transparent: bool,
+    /// The name of the asset's object in a destination that names none.
+    pub(crate) name: Option<String>,
     /// The name of a header, and the name of the secret that is its value.
     secret_header: Option<(String, SecretName)>,
     login: Option<Login>,
@@ -72,7 +76,13 @@ impl Asset {
     /// asset's owner intended. Properties in other namespaces are meant for other programs.
     pub(crate) fn read(properties: &Message, kind: Option<&str>) -> Result<Asset, String> {
         let mut properties = without_namespace(properties);
-        check_supported(&properties)?;
+        if S3Address::is_one(kind, &properties) {
+            return Asset::in_s3(&properties);
+        }
+        check_supported(
+            &properties,
+            &[&REQUEST_PROPERTIES[..], &PROXY_OPTIONS, &SECRET_PROPERTIES, &[HEADERS]].concat(),
+        )?;
         let [path, query, method, body] = PROXY_OPTIONS.map(|name| properties.flag(name));
         let forwarded = Forwarded { path: path?, query: query?, method: method?, body: body? };
         let kinds = [kind, properties.given("type")?, properties.given("@type")?];
@@ -85,7 +95,25 @@ impl Asset {
         if forwarded.path {
             properties.members.remove("path");
         }
-        Ok(Asset { address: DataAddress::of_http_data(&properties)?, forwarded, is_transparent, secret_header, login })
+        let name = properties.given("name").ok().flatten().map(str::to_owned);
+        Ok(Asset {
+            address: DataAddress::of_http_data(&properties)?,
+            forwarded,
+            is_transparent,
+            name,
+            secret_header,
+            login,
+        })
+    }
+
+    /// Reads an `AmazonS3` address. Older assets have the object's name in `keyName`.
+    fn in_s3(properties: &Message) -> Result<Asset, String> {
+        check_supported(properties, &S3_PROPERTIES)?;
+        let S3Address { folder, field, object } = S3Address::read(properties, &["objectName", "keyName"])?;
+        let name = object.name.clone().ok_or_else(|| format!("{}objectName is missing", properties.place))?;
+        let address = DataAddress::of_s3(below(&folder, &name), field, object);
+        let forwarded = Forwarded::default();
+        Ok(Asset { address, forwarded, is_transparent: false, name: Some(name), secret_header: None, login: None })
     }
 
     /// Returns each URL that the data plane connects to for this asset, after the name of its field.
@@ -173,12 +201,11 @@ fn login(properties: &Message) -> Result<Option<Login>, String> {
     }
 }
 
-fn check_supported(properties: &Message) -> Result<(), String> {
+fn check_supported(properties: &Message, known: &[&str]) -> Result<(), String> {
     let place = properties.place;
     if properties.flag(NON_FINITE)? {
         return Err(format!("{place}{NON_FINITE} is not supported, because a push cannot be triggered again"));
     }
-    let known = [&REQUEST_PROPERTIES[..], &PROXY_OPTIONS, &SECRET_PROPERTIES].concat();
     let is_supported = |name: &str| {
         let is_header_or_foreign = name.contains([':', '/']) && !name.starts_with("oauth2:");
         known.contains(&name) || WITHOUT_EFFECT.contains(&name) || name == NON_FINITE || is_header_or_foreign
@@ -188,7 +215,7 @@ fn check_supported(properties: &Message) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{} has unsupported properties: {others:?}; the supported properties are {} and header:NAME",
+        "{} has unsupported properties: {others:?}; the supported properties are {}",
         place.trim_end_matches(['.', ':', ' ']),
         known.join(", ")
     ))

@@ -18,14 +18,23 @@ use crate::{
     message::Message,
 };
 
+/// What an asset contributes to its transfer.
+#[derive(Default)]
+pub(crate) struct ProvidedAsset {
+    /// How the gateways serve the transfer, if they do.
+    pub(crate) gateway: Option<Gateway>,
+    /// See [`Asset::name`].
+    pub(crate) name: Option<String>,
+}
+
 impl<E: Environment> TransferBuilder<'_, E> {
-    /// Returns the profile for the asset in a request, and how the gateways serve the transfer if they do.
+    /// Returns the profile for the asset in a request.
     pub(crate) async fn built_in(
         &self,
         name: &str,
         direction: TransferDirection,
         request: &TransferRequest<'_>,
-    ) -> Result<(Profile, Option<Gateway>), String> {
+    ) -> Result<(Profile, ProvidedAsset), String> {
         let configured = self.config.profiles.get(name);
         let default = configured.and_then(|profile| default_asset(profile, request)).transpose()?;
         let asset = Asset::read(default.as_ref().unwrap_or(&request.asset), request.asset_type)?;
@@ -41,6 +50,10 @@ impl<E: Environment> TransferBuilder<'_, E> {
         let gateway =
             Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal, is_catena_x };
 
+        let provided = ProvidedAsset {
+            gateway: (direction == TransferDirection::Pull).then_some(gateway),
+            name: asset.name.clone(),
+        };
         let (mut source, params) = asset.source(self.config, self.environment).await?;
         if let Some(number) = &request.partner_number {
             let headers = [("edc-bpn", number.as_str()), ("edc-contract-agreement-id", request.agreement)];
@@ -48,7 +61,7 @@ impl<E: Environment> TransferBuilder<'_, E> {
         }
         let answer = configured.map(|profile| profile.answer).unwrap_or_default();
         let profile = Profile { answer, ..Profile::copying(source, params, direction) };
-        Ok((profile, (direction == TransferDirection::Pull).then_some(gateway)))
+        Ok((profile, provided))
     }
 
     /// Returns the participants of an `HttpData-PULL` transfer if its tokens expire. They do not during an upgrade, because
@@ -83,7 +96,7 @@ impl<E: Environment> TransferBuilder<'_, E> {
 
 /// Returns the address in the profile's settings, unless the message has an address of its own.
 fn default_asset(profile: &Profile, request: &TransferRequest<'_>) -> Option<Result<Message, String>> {
-    let members = profile.asset.clone().filter(|_| request.asset.property("baseUrl").is_none())?;
+    let members = profile.asset.clone().filter(|_| !request.asset.has_location())?;
     Some(for_dataset(Message { members, place: "the profile's asset." }, request.dataset))
 }
 

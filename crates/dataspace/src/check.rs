@@ -116,7 +116,7 @@ impl AssetChecker<'_> {
         let other_type = asset.address_type(apis[0]).filter(|kind| !types.contains(kind));
         // With Data Plane Signaling, the control plane chooses a data plane only by the type of the transfer.
         if let Some(kind) = other_type.as_ref().filter(|_| apis == [TransferApi::Legacy]) {
-            let reason = format!("Tenure does not register the address type {kind:?}, only {}", types.join(" and "));
+            let reason = format!("Tenure does not register the address type {kind:?}, only {}", types.join(", "));
             return checked(AssetResult::OtherDataPlane, Some(reason));
         }
         for api in apis.into_iter().filter(|api| *api == TransferApi::Dps || other_type.is_none()) {
@@ -170,7 +170,7 @@ impl ListedAsset {
     }
 
     fn has_url_for(&self, api: TransferApi) -> bool {
-        self.sent_with(api).is_some_and(|properties| properties.property("baseUrl").is_some())
+        self.sent_with(api).is_some_and(Message::has_location)
     }
 
     /// Returns the APIs with which a transfer could be started, at least one. Unless the settings name the API, it is
@@ -231,7 +231,7 @@ fn unchecked(config: Option<&DpsConfig>, machine: &LocalMachine<'_>) -> Vec<Stri
                 "dps.reach, dps.secrets.dir and dps.register.source-types were not checked, because no settings file \
                  with a [dps] section was found; pass the servers' settings with --config. The address types {} are \
                  assumed",
-                DEFAULT_SOURCE_TYPES.join(" and ")
+                DEFAULT_SOURCE_TYPES.join(", ")
             )),
             has_hosts
                 .then(|| format!("dps.reach must cover these hosts, unless they are public and use HTTPS: {hosts}")),
@@ -248,7 +248,7 @@ fn unchecked(config: Option<&DpsConfig>, machine: &LocalMachine<'_>) -> Vec<Stri
                 "only push transfers were checked; to offer pull transfers, set dps.data and dps.url".to_owned()
             }),
             config.register.is_none().then(|| {
-                let types = DEFAULT_SOURCE_TYPES.join(" and ");
+                let types = DEFAULT_SOURCE_TYPES.join(", ");
                 format!("the settings have no [dps.register] section, so the address types {types} are assumed")
             }),
         ],

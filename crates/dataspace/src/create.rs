@@ -3,7 +3,7 @@
 use tenure_config::HTTP_DATA_PROFILES;
 use tenure_control::transfer::{
     TransferApi,
-    address::RemoteAddress,
+    address::{RemoteAddress, S3_PUSH_PROFILE},
     gateway::Participants,
     profile::{AnswerWhen, OpenEnd, TransferDirection},
     renewal::TokenRenewal,
@@ -16,6 +16,7 @@ use tenure_document::{
 
 use crate::{
     builder::{Environment, TransferBuilder},
+    built_in::ProvidedAsset,
     data_address::DataAddress,
     message::{Message, flow_id},
     tokens,
@@ -55,9 +56,9 @@ impl<E: Environment> TransferBuilder<'_, E> {
             return Err("the transfer's ID cannot be used as a URL path segment".to_owned());
         }
         let (name, direction) = self.profile_name(&request.profile)?;
-        let (profile, gateway) = match self.config.profiles.get(&name) {
+        let (profile, ProvidedAsset { gateway, name: asset_name }) = match self.config.profiles.get(&name) {
             _ if provides && self.config.is_built_in(&name) => self.built_in(&name, direction, &request).await?,
-            Some(configured) => (configured.clone(), None),
+            Some(configured) => (configured.clone(), ProvidedAsset::default()),
             None => {
                 return Err(format!(
                     "the built-in profile {name} is for providers; to consume, add [dps.profile.{name:?}.receive]"
@@ -66,7 +67,15 @@ impl<E: Environment> TransferBuilder<'_, E> {
         };
         let end = match (direction, provides, request.destination) {
             (TransferDirection::Push, true, Some(address)) => {
-                OpenEnd::PushTo(self.remote_address(address).await?.in_profile(&name)?.sink)
+                let mut sink = self.remote_address(address).await?.in_profile(&name)?.sink;
+                match &mut sink.s3 {
+                    Some(object) if object.name.is_empty() => object.name = asset_name.unwrap_or(dataset.to_owned()),
+                    None if name == S3_PUSH_PROFILE && self.config.is_built_in(&name) => {
+                        return Err(format!("the profile {name} requires a destination of the type AmazonS3"));
+                    }
+                    Some(_) | None => (),
+                }
+                OpenEnd::PushTo(sink)
             }
             (TransferDirection::Push, true, None) => {
                 let field = if api == TransferApi::Dps { "dataAddress" } else { "destinationDataAddress" };
@@ -132,6 +141,9 @@ impl<E: Environment> TransferBuilder<'_, E> {
         let found = exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(wanted)));
         found.and_then(|name| Some((name.clone(), TransferDirection::of(name)?))).ok_or_else(|| {
             let fix = match HTTP_DATA_PROFILES.contains(&wanted) {
+                true if self.config.http_data && wanted == S3_PUSH_PROFILE => {
+                    "; that one needs a build with the feature s3"
+                }
                 true if self.config.http_data => "; the built-in pull profile needs dps.data and dps.url",
                 true => "; set dps.http-data = true for the built-in profile",
                 false => "",

@@ -1,4 +1,4 @@
-//! Reads the two kinds of data address: an `endpoint` with an optional token, and EDC's `HttpData` address.
+//! Reads a data address: an `endpoint` with an optional token, or one of EDC's `HttpData` and `AmazonS3` addresses.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,14 @@ use axum::http::HeaderName;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_config::DpsConfig;
 use tenure_control::transfer::address::RemoteAddress;
-use tenure_document::flow::spec::{BodyLayout, HttpSink, HttpSource, Secret, Text};
+use tenure_document::flow::spec::{BodyLayout, HttpSink, HttpSource, S3Read, S3Write, Secret, Text};
 use tenure_system::percent;
 use url::{Position, Url};
 
-use crate::message::{EDC_NAMESPACE, Message};
+use crate::{
+    message::{EDC_NAMESPACE, Message},
+    s3_address::{S3Address, S3Object},
+};
 
 /// The properties that define the request to any `HttpData` address. `header:NAME` does too.
 pub(crate) const REQUEST_PROPERTIES: [&str; 6] = ["baseUrl", "path", "queryParams", "method", "authKey", "authCode"];
@@ -30,10 +33,12 @@ pub(crate) struct DataAddress {
     headers: BTreeMap<String, String>,
     /// False if every request to the address needs a `Content-Length`.
     is_chunked: bool,
+    /// Present for an `AmazonS3` address. `url` is then that of the object for an asset, and otherwise that of its folder.
+    pub(crate) s3: Option<S3Object>,
 }
 
 impl DataAddress {
-    /// Reads the other participant's address, which may be of either kind, given the address object and its properties.
+    /// Reads the other participant's address, which may be of any kind, given the address object and its properties.
     pub(crate) fn of(address: &Message, properties: &Message) -> Result<DataAddress, String> {
         let (local, mut options) = (properties.with_local_names(), without_namespace(properties));
         // The other participant has chosen this address, and would receive the secret.
@@ -43,6 +48,17 @@ impl DataAddress {
                  credentials into authKey and authCode",
                 properties.place
             ));
+        }
+        if S3Address::is_one(address.text(&["endpointType"]).ok().flatten(), &local) {
+            let S3Address { folder, field, object } = S3Address::read(&local, &["objectName"])?;
+            if object.keys.is_none() {
+                return Err(format!(
+                    "{}accessKeyId and secretAccessKey are missing; a destination needs keys of its own, because this \
+                     data plane reads no vault, and never uses its own AWS credentials for a consumer",
+                    properties.place
+                ));
+            }
+            return Ok(DataAddress::of_s3(folder, field, object));
         }
         let is_chunked = !options.flag(NON_CHUNKED)?;
         let url = match address.required(&["endpoint"]) {
@@ -55,7 +71,8 @@ impl DataAddress {
         let field = format!("{}endpoint", address.place);
         // An endpoint may have any other properties, but those of an `HttpData` address change the request.
         options.members.retain(|name, _| changes_request(name));
-        let mut read = DataAddress { url: url.to_owned(), field, method: None, headers: BTreeMap::new(), is_chunked };
+        let mut read =
+            DataAddress { url: url.to_owned(), field, method: None, headers: BTreeMap::new(), is_chunked, s3: None };
         if !options.members.is_empty() {
             options.members.insert("baseUrl".to_owned(), url.into());
             read = DataAddress { field: read.field, is_chunked, ..DataAddress::of_http_data(&options)? };
@@ -106,7 +123,12 @@ impl DataAddress {
             method: method.map(str::to_ascii_uppercase),
             headers,
             is_chunked: true,
+            s3: None,
         })
+    }
+
+    pub(crate) fn of_s3(url: String, field: String, object: S3Object) -> DataAddress {
+        DataAddress { url, field, method: None, headers: BTreeMap::new(), is_chunked: true, s3: Some(object) }
     }
 
     /// Returns the value of the `Authorization` header.
@@ -117,7 +139,7 @@ impl DataAddress {
     /// Builds the sink and the source for this address. Any part of it except the host may contain credentials, so
     /// those parts are marked as secrets and will be sealed.
     pub(crate) fn connectors(self, config: &DpsConfig) -> Result<RemoteAddress, String> {
-        let DataAddress { url, field, method, headers, is_chunked } = self;
+        let DataAddress { url, field, method, headers, is_chunked, s3 } = self;
         let parsed = Url::parse(&url).map_err(|error| format!("{field} is not a valid URL: {error}"))?;
         let secret = |text: String| Text::Secret(Secret::Value(text));
         let headers: BTreeMap<_, _> = headers.into_iter().map(|(name, value)| (name, secret(value))).collect();
@@ -131,6 +153,7 @@ impl DataAddress {
             tls_ca: tls_ca.clone(),
             reach: reach.clone(),
             proxy: proxy.clone(),
+            s3: s3.as_ref().map(|it| Box::new(S3Read { region: it.region.clone(), keys: it.keys.clone() })),
             ..HttpSource::default()
         };
         if !parsed.username().is_empty() {
@@ -138,6 +161,9 @@ impl DataAddress {
             let basic = secret(format!("Basic {}", BASE64_STANDARD.encode(pair)));
             source.headers.entry("authorization".to_owned()).or_insert(basic);
         }
+        let s3 = s3.and_then(|S3Object { name, region, keys }| {
+            Some(Box::new(S3Write { name: name.unwrap_or_default(), region, keys: keys? }))
+        });
         let sink = HttpSink {
             url: secret(url),
             method,
@@ -147,7 +173,7 @@ impl DataAddress {
             tls_ca,
             reach,
             proxy,
-            s3: None,
+            s3,
         };
         Ok(RemoteAddress { sink, source, renewable: None })
     }

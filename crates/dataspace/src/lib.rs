@@ -30,6 +30,7 @@ pub mod register;
 mod registration_routes;
 mod renewable;
 pub mod renewer;
+mod s3_address;
 mod tokens;
 
 use std::{net::SocketAddr, sync::Arc};

@@ -98,6 +98,11 @@ impl Message {
         }
     }
 
+    /// Whether these properties of an asset say where its data is.
+    pub(crate) fn has_location(&self) -> bool {
+        ["baseUrl", "bucketName"].into_iter().any(|name| self.property(name).is_some())
+    }
+
     /// Returns a copy whose field names have no namespace.
     pub(crate) fn with_local_names(&self) -> Message {
         let members = self.members.iter().map(|(name, value)| (local(name).to_owned(), value.clone()));

@@ -10,6 +10,7 @@ use super::{DpsConfig, credentials::require};
 /// The path below which the gateway answers by default. A load balancer that forwards only `/data/` still reaches it,
 /// and no flow's ID can start with an underscore.
 pub(super) const DEFAULT_GATEWAY_PATH: &str = "/data/_public";
+pub(super) const CAN_WRITE_TO_S3: bool = cfg!(feature = "s3");
 const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
 /// A token's lifetime is announced in whole seconds.
 const MIN_TOKEN_TTL: Duration = Duration::from_secs(1);

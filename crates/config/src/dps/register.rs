@@ -14,7 +14,7 @@ use super::{
 };
 
 /// The types of asset address that are registered by default.
-pub const DEFAULT_SOURCE_TYPES: [&str; 2] = ["HttpData", "ProxyHttpData"];
+pub const DEFAULT_SOURCE_TYPES: [&str; 3] = ["HttpData", "ProxyHttpData", "AmazonS3"];
 const DEFAULT_LOOK_UP_INTERVAL: Duration = Duration::from_secs(10);
 /// The lower limit of `every`, so that a mistake in the unit cannot flood the control plane.
 const MIN_LOOK_UP_INTERVAL: Duration = Duration::from_millis(100);
@@ -74,7 +74,7 @@ impl RegisterConfig {
     }
 
     /// Returns the types of asset address for which a control plane with the older API selects this cluster. Only
-    /// the built-in profiles, which `http_data` enables, can serve `ProxyHttpData`.
+    /// the built-in profiles, which `http_data` enables, can serve other types than `HttpData`.
     pub fn source_types(&self, http_data: bool) -> Vec<String> {
         let default = if http_data { &DEFAULT_SOURCE_TYPES[..] } else { &DEFAULT_SOURCE_TYPES[..1] };
         self.source_types.clone().unwrap_or_else(|| default.iter().map(|name| (*name).to_owned()).collect())

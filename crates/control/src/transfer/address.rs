@@ -8,6 +8,8 @@ use super::renewal::RenewableToken;
 pub const HTTP_PULL_PROFILE: &str = "https://w3id.org/dspace-sig/profile/http-pull";
 /// The ID of the standard profile for push transfers over HTTP.
 pub const HTTP_PUSH_PROFILE: &str = "https://w3id.org/dspace-sig/profile/http-push";
+/// The name of the profile for push transfers into a consumer's bucket.
+pub const S3_PUSH_PROFILE: &str = "AmazonS3-PUSH";
 /// The IDs of the standard transfer profiles, which require https.
 pub const STANDARD_PROFILES: [&str; 2] = [HTTP_PUSH_PROFILE, HTTP_PULL_PROFILE];
 
@@ -30,10 +32,13 @@ impl RemoteAddress {
     /// Checks that a transfer with the named profile may use this address.
     ///
     /// # Errors
-    /// Fails if the profile requires https and the address does not use it.
+    /// Fails if the address has another type than the profile requires, or lacks the https that it requires.
     pub fn in_profile(self, profile: &str) -> Result<RemoteAddress, String> {
         if STANDARD_PROFILES.contains(&profile) && !self.source.url.starts_with("https://") {
             return Err("dataAddress.endpoint must be https for this transfer profile".to_owned());
+        }
+        if self.sink.s3.is_some() && profile != S3_PUSH_PROFILE {
+            return Err(format!("an address of the type AmazonS3 requires the transfer profile {S3_PUSH_PROFILE}"));
         }
         Ok(self)
     }

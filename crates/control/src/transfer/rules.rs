@@ -8,7 +8,7 @@ use tenure_document::{
     base_url::BaseUrl,
     flow::{
         Document,
-        spec::{HasSecrets, HttpSource, Secret, Sink},
+        spec::{HasSecrets, HttpSink, HttpSource, Secret, Sink},
     },
     id::Revision,
 };
@@ -234,7 +234,14 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
         && matches!(flow.document.sink, Sink::Http(_));
     match verb {
         Verb::Resume(Some(address)) if pushes => {
-            flow.document.sink = Sink::Http(checked(address)?.sink);
+            let mut sink = checked(address)?.sink;
+            // If the consumer has named no object, the asset has.
+            if let (Some(new), Sink::Http(HttpSink { s3: Some(old), .. })) = (&mut sink.s3, &flow.document.sink)
+                && new.name.is_empty()
+            {
+                new.name.clone_from(&old.name);
+            }
+            flow.document.sink = Sink::Http(sink);
             validated(Document::clone(&flow.document))?;
         }
         Verb::Started(Some(address)) | Verb::Resume(Some(address)) if transfer.pulls => {

@@ -25,7 +25,7 @@ use tenure_api::problem::{MAYBE_CHANGED, Problem};
 use tenure_control::transfer::{forwarding::SentMethod, gateway::Gateway, profile::ASSET_RESPONSE_TIMEOUT};
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{
-    http::{HttpBody, RequestBody, Timeouts},
+    http::{HttpBody, RequestBody, Timeouts, header_map},
     redirect::{self, MAX_REDIRECTS},
 };
 
@@ -108,7 +108,12 @@ impl PullGateway {
         };
         let (mut other_pool, mut redirects, mut may_renew) = (None, 0, true);
         loop {
-            let request = call.request(source, other_pool.is_none(), token.as_deref())?;
+            let mut request = call.request(source, other_pool.is_none(), token.as_deref())?;
+            if let Some(s3) = source.s3.as_ref().filter(|_| other_pool.is_none()) {
+                let signature = Box::pin(s3.headers(&call.uri.to_string())).await;
+                let signature = signature.map_err(|error| Reason::new(Code::SecretMissing, error.to_string()))?;
+                request.headers_mut().extend(header_map(signature.into_iter())?);
+            }
             let reply = other_pool.as_ref().unwrap_or(&source.pool).send(request, Some(TIMEOUTS)).await?;
             let is_repeatable = matches!(call.body, CallBody::Complete(_));
             if let Some(login) = &source.login

@@ -15,6 +15,7 @@ use axum::http::{
 };
 use parking_lot::{Mutex, RwLock};
 use tenure_api::{gateway_usage::GatewayUsage, ingest::wrong_token, problem::Problem};
+use tenure_aws::{Credentials, object_read::ObjectReader};
 use tenure_control::{
     store_entry::Flow,
     transfer::{gateway::Gateway, profile::COUNTERPARTY_LABEL},
@@ -72,6 +73,7 @@ pub(super) struct AssetSource {
     /// The headers that only the asset's own server may receive.
     pub(super) private: HeaderMap,
     pub(super) login: Option<TokenRequest>,
+    pub(super) s3: Option<ObjectReader>,
     pub(super) pool: ConnectionPool,
 }
 
@@ -191,6 +193,9 @@ impl AssetSource {
                 ClientCredentials::of_login(it, value(&it.client_id)?, secret::resolve(&it.client_secret)?);
             login = Some(TokenRequest::new(credentials, route(&it.tls_ca), CONNECT_TIMEOUT));
         }
+        let keys =
+            http.s3.as_ref().and_then(|s3| s3.keys.as_ref()).map(|keys| keys.resolve(secret::resolve)).transpose()?;
+        let keys = keys.map(|(id, secret, token)| Credentials::new(id, secret, token));
         let private = http.headers.iter().map(|(name, text)| Ok((name, value(text)?)));
         let private = header_map(private.collect::<Result<Vec<_>, Reason>>()?.into_iter())?;
         let public = [(ACCEPT, "*/*"), (ACCEPT_ENCODING, "identity"), (CACHE_CONTROL, "no-cache"), (VIA, "1.1 tenure")];
@@ -201,6 +206,7 @@ impl AssetSource {
             public: public.into_iter().map(|(name, value)| (name, HeaderValue::from_static(value))).collect(),
             private,
             login,
+            s3: http.s3.as_ref().map(|s3| ObjectReader { region: s3.region.clone(), keys }),
             pool: client.pool(Route { is_bulk: true, ..route(&http.tls_ca) }),
         })
     }
