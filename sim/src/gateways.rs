@@ -213,6 +213,7 @@ fn new_transfer(number: u64) -> (FlowId, Verb) {
     });
     let new = NewTransfer {
         renewal: None,
+        is_non_finite: false,
         id: id.clone(),
         profile: "pull".to_owned(),
         callback: None,

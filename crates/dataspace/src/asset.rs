@@ -45,6 +45,8 @@ pub(crate) struct Asset {
     pub(crate) is_transparent: bool,
     /// The name of the asset's object in a destination that names none.
     pub(crate) name: Option<String>,
+    /// Whether a push stays started after it has sent the asset.
+    pub(crate) is_non_finite: bool,
     /// The name of a header, and the name of the secret that is its value.
     secret_header: Option<(String, SecretName)>,
     login: Option<Login>,
@@ -98,6 +100,7 @@ impl Asset {
         let name = properties.given("name").ok().flatten().map(str::to_owned);
         Ok(Asset {
             address: DataAddress::of_http_data(&properties)?,
+            is_non_finite: properties.flag(NON_FINITE)?,
             forwarded,
             is_transparent,
             name,
@@ -113,7 +116,15 @@ impl Asset {
         let name = object.name.clone().ok_or_else(|| format!("{}objectName is missing", properties.place))?;
         let address = DataAddress::of_s3(below(&folder, &name), field, object);
         let forwarded = Forwarded::default();
-        Ok(Asset { address, forwarded, is_transparent: false, name: Some(name), secret_header: None, login: None })
+        Ok(Asset {
+            address,
+            forwarded,
+            is_transparent: false,
+            name: Some(name),
+            is_non_finite: properties.flag(NON_FINITE)?,
+            secret_header: None,
+            login: None,
+        })
     }
 
     /// Returns each URL that the data plane connects to for this asset, after the name of its field.
@@ -203,9 +214,6 @@ fn login(properties: &Message) -> Result<Option<Login>, String> {
 
 fn check_supported(properties: &Message, known: &[&str]) -> Result<(), String> {
     let place = properties.place;
-    if properties.flag(NON_FINITE)? {
-        return Err(format!("{place}{NON_FINITE} is not supported, because a push cannot be triggered again"));
-    }
     let is_supported = |name: &str| {
         let is_header_or_foreign = name.contains([':', '/']) && !name.starts_with("oauth2:");
         known.contains(&name) || WITHOUT_EFFECT.contains(&name) || name == NON_FINITE || is_header_or_foreign
@@ -244,7 +252,7 @@ mod tests {
     #[test]
     fn an_unsupported_or_incomplete_asset_is_rejected_with_a_specific_error() {
         for (properties, words) in [
-            (json!({ "isNonFinite": "true" }), "triggered again"),
+            (json!({ "isNonFinite": "often" }), "must be true or false"),
             (json!({ "proxypath": "true" }), "[\"proxypath\"]"),
             (json!({ "proxyPath": "yes" }), "must be true or false"),
             (json!({ "oauth2:privateKeyName": "k" }), "must be set together"),

@@ -25,6 +25,8 @@ pub(crate) struct ProvidedAsset {
     pub(crate) gateway: Option<Gateway>,
     /// See [`Asset::name`].
     pub(crate) name: Option<String>,
+    /// See [`Asset::is_non_finite`].
+    pub(crate) is_non_finite: bool,
 }
 
 impl<E: Environment> TransferBuilder<'_, E> {
@@ -50,9 +52,14 @@ impl<E: Environment> TransferBuilder<'_, E> {
         let gateway =
             Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal, is_catena_x };
 
+        let is_non_finite = asset.is_non_finite && direction == TransferDirection::Push;
+        if is_non_finite && self.environment.has_node_before(CATENA_X_RELEASE) {
+            return Err(format!("isNonFinite requires every node to run release {CATENA_X_RELEASE} or later"));
+        }
         let provided = ProvidedAsset {
             gateway: (direction == TransferDirection::Pull).then_some(gateway),
             name: asset.name.clone(),
+            is_non_finite,
         };
         let (mut source, params) = asset.source(self.config, self.environment).await?;
         if let Some(number) = &request.partner_number {

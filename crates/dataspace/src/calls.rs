@@ -27,6 +27,7 @@ use crate::{
     own_endpoint::OwnEndpoint,
     plane::DataPlane,
     problems::{bad_message, no_such_route},
+    tokens,
 };
 
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +50,10 @@ pub(crate) async fn reply(
         // cluster is briefly unavailable, because the requests that follow it are retried.
         ["v1", "dataflows", "check"] => {
             return require_method(&method, true).map(|()| StatusCode::NO_CONTENT.into_response());
+        }
+        ["v1", "dataflows", id, "trigger"] | ["dataflows", id, "trigger"] => {
+            require_method(&method, false)?;
+            return plane.trigger(&percent::decoded(id), caller).await;
         }
         ["v1", "dataflows", ref path @ ..] => {
             return plane.legacy_reply(caller, &method, path, &plane.message(body).await?).await;
@@ -109,6 +114,15 @@ impl DataPlane {
         // terminated a transfer.
         done.map_err(|not| failure(not, id, verb))
             .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))
+    }
+
+    /// Starts the push of a non-finite transfer again. The provider's own application sends this request, because neither
+    /// API defines one.
+    async fn trigger(&self, id: &str, caller: Caller) -> Result<Response, Problem> {
+        self.wait_for_cluster_state().await?;
+        let message = Some(tokens::random().map_err(Problem::unavailable)?);
+        let signal = Signal { message, verb: Verb::Trigger, api: TransferApi::Dps, control_plane: caller.0 };
+        self.signal(id, "trigger", signal).await.map(|_| StatusCode::NO_CONTENT.into_response())
     }
 
     /// Returns the endpoint that the response to a signal for the transfer `id` includes, if any.

@@ -56,15 +56,16 @@ impl<E: Environment> TransferBuilder<'_, E> {
             return Err("the transfer's ID cannot be used as a URL path segment".to_owned());
         }
         let (name, direction) = self.profile_name(&request.profile)?;
-        let (profile, ProvidedAsset { gateway, name: asset_name }) = match self.config.profiles.get(&name) {
-            _ if provides && self.config.is_built_in(&name) => self.built_in(&name, direction, &request).await?,
-            Some(configured) => (configured.clone(), ProvidedAsset::default()),
-            None => {
-                return Err(format!(
-                    "the built-in profile {name} is for providers; to consume, add [dps.profile.{name:?}.receive]"
-                ));
-            }
-        };
+        let (profile, ProvidedAsset { gateway, name: asset_name, is_non_finite }) =
+            match self.config.profiles.get(&name) {
+                _ if provides && self.config.is_built_in(&name) => self.built_in(&name, direction, &request).await?,
+                Some(configured) => (configured.clone(), ProvidedAsset::default()),
+                None => {
+                    return Err(format!(
+                        "the built-in profile {name} is for providers; to consume, add [dps.profile.{name:?}.receive]"
+                    ));
+                }
+            };
         let end = match (direction, provides, request.destination) {
             (TransferDirection::Push, true, Some(address)) => {
                 let mut sink = self.remote_address(address).await?.in_profile(&name)?.sink;
@@ -125,7 +126,17 @@ impl<E: Environment> TransferBuilder<'_, E> {
         if is_required && renewal.is_none() {
             return Err("participantId is missing; the transfer profile requires it to renew tokens".to_owned());
         }
-        Ok(NewTransfer { id: id.to_owned(), profile: name, callback, document, pulls, answer, gateway, renewal })
+        Ok(NewTransfer {
+            id: id.to_owned(),
+            profile: name,
+            callback,
+            document,
+            pulls,
+            answer,
+            gateway,
+            renewal,
+            is_non_finite,
+        })
     }
 
     /// Checks that the data plane may connect to an address, and returns the sink and the source for it.

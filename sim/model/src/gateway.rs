@@ -102,7 +102,17 @@ impl fmt::Display for GatewayStep {
 fn served_flow(desired: Desired) -> Flow {
     let (id, profile, document) = (String::new(), String::new(), DOCUMENT.clone());
     let (answer, gateway) = (AnswerWhen::Stored, Some(Gateway::default()));
-    let new = NewTransfer { id, profile, callback: None, document, pulls: false, answer, gateway, renewal: None };
+    let new = NewTransfer {
+        id,
+        profile,
+        callback: None,
+        document,
+        pulls: false,
+        answer,
+        gateway,
+        renewal: None,
+        is_non_finite: false,
+    };
     let verb = Verb::Create(String::new(), Ok(Box::new(new)));
     match decide(None, &Signal { message: None, verb, api: TransferApi::Dps, control_plane: None }) {
         Ok(SignalDecision::Commit(flow)) => Flow { desired, ..*flow },

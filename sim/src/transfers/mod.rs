@@ -283,6 +283,7 @@ fn start(id: &str, finite: bool, answer: AnswerWhen) -> Verb {
         answer,
         gateway: None,
         renewal: None,
+        is_non_finite: false,
     };
     Verb::Create(id, Ok(Box::new(new)))
 }

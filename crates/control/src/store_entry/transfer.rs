@@ -12,7 +12,7 @@ use tenure_document::{
 
 use super::Flow;
 
-/// The first release whose nodes understand the tokens of Catena-X.
+/// The first release whose nodes understand the tokens and the non-finite transfers of Catena-X.
 pub const CATENA_X_RELEASE: Release = Release(0, 5, 0);
 
 /// The states of a transfer, as defined by the Data Plane Signaling protocol.
@@ -94,6 +94,9 @@ pub struct Transfer {
     /// Present for the consumer of a pull transfer, if its control plane has named both participants.
     #[serde(default, skip_serializing_if = "is_default")]
     pub renewal: Option<TokenRenewal>,
+    /// True if the transfer stays started after its flow has completed, so that the provider can trigger the push again.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_non_finite: bool,
 }
 
 /// How the consumer of a pull transfer renews its access token. The tokens are in the flow's document.
@@ -177,7 +180,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 impl Transfer {
     /// Returns the oldest release that handles this transfer correctly. Any release can keep one that has ended.
     pub(super) fn needs(&self) -> Release {
-        let is_new = self.gateway.as_ref().is_some_and(|gateway| gateway.is_catena_x);
+        let is_new = self.is_non_finite || self.gateway.as_ref().is_some_and(|gateway| gateway.is_catena_x);
         if is_new && !self.notified { CATENA_X_RELEASE } else { Release::default() }
     }
 }

@@ -67,6 +67,7 @@ impl<'r> FoundTransfer<'r> {
             Desired::Run => self.transfer.reached,
             Desired::Suspended if self.awaits_provider() => self.transfer.reached,
             Desired::Suspended => TransferState::Suspended,
+            Desired::Terminated if self.flow.completed && self.transfer.is_non_finite => TransferState::Started,
             Desired::Terminated if self.flow.completed => TransferState::Completed,
             Desired::Terminated => TransferState::Terminated,
         }

@@ -61,6 +61,8 @@ pub enum Verb {
     Terminate,
     /// The other party in the transfer has sent all of its data.
     Completed,
+    /// Send the asset of a non-finite transfer again, from its start. The request needs a message ID.
+    Trigger,
     /// Report the transfer's state without changing it.
     Status,
 }
@@ -84,6 +86,8 @@ pub struct NewTransfer {
     pub gateway: Option<Gateway>,
     /// See [`Transfer::renewal`].
     pub renewal: Option<TokenRenewal>,
+    /// See [`Transfer::is_non_finite`].
+    pub is_non_finite: bool,
 }
 
 /// The next step in handling a request from a control plane.
@@ -144,6 +148,10 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
         }
         (Verb::Started(_), _, Prepared | Starting | Started | Suspended)
         | (Verb::Resume(_), _, Started | Suspended) => Started,
+        (Verb::Trigger, _, Started) if found.transfer.is_non_finite => Started,
+        (Verb::Trigger, _, Started) => {
+            return Err(Denial::Invalid("only the push of an asset with isNonFinite can be triggered".to_owned()));
+        }
         (Verb::Suspend, _, Started | Suspended) => Suspended,
         // With the older API, a control plane also terminates every transfer that has completed.
         (Verb::Terminate, _, Completed) if is_legacy => Completed,
@@ -177,7 +185,7 @@ fn first_state(document: &Document, transfer: &Transfer) -> TransferState {
 }
 
 fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
-    let NewTransfer { id, profile, callback, document, pulls, answer, gateway, renewal } = new;
+    let NewTransfer { id, profile, callback, document, pulls, answer, gateway, renewal, is_non_finite } = new;
     let mut transfer = Transfer {
         id,
         profile,
@@ -195,6 +203,7 @@ fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
         is_failure_unreported: false,
         gateway,
         renewal,
+        is_non_finite,
     };
     transfer.reached = first_state(&document, &transfer);
     transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), transfer.reached)));
@@ -206,7 +215,10 @@ fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
 /// Without the ID, a delayed retry would look like a new request and could change the transfer's state.
 fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Result<Flow, Denial> {
     let (mut flow, mut transfer) = (Flow { requested_node: None, ..found.flow.clone() }, found.transfer.clone());
-    if next != found.desired() {
+    let is_triggered = matches!(signal.verb, Verb::Trigger);
+    flow.restarts += u64::from(is_triggered);
+    if next != found.desired() || is_triggered {
+        transfer.is_non_finite &= !next.is_final();
         (flow.desired, transfer.reached) = match next {
             Preparing | Prepared | Starting | Started => (Desired::Run, next),
             Suspended => (Desired::Suspended, found.reached()),

@@ -102,7 +102,17 @@ impl Plane {
         let document = profile.flow(self.id.clone(), end, |_| Some("1".to_owned())).unwrap();
         let (id, profile) = ("t".to_owned(), "p".to_owned());
         let (gateway, renewal) = (self.gateway.clone(), None);
-        let new = NewTransfer { id, profile, callback: None, document, pulls, answer, gateway, renewal };
+        let new = NewTransfer {
+            id,
+            profile,
+            callback: None,
+            document,
+            pulls,
+            answer,
+            gateway,
+            renewal,
+            is_non_finite: false,
+        };
         self.call(Verb::Create("digest".to_owned(), Ok(Box::new(new))))
     }
 
@@ -420,5 +430,29 @@ fn a_finite_transfer_fails_at_once_only_after_a_response_that_a_retry_cannot_cha
         let sent = plane.schedule.due(Moment(0), &plane.state).send.pop();
         let expected = is_final.then_some((TransferEvent::Failed(code), Some(status)));
         assert_eq!(sent.map(|it| (it.event, it.failed_status)), expected, "{status}");
+    }
+}
+
+#[test]
+fn a_non_finite_transfer_stays_started_after_each_push_until_it_is_ended() {
+    for (verb, end) in [(Verb::Terminate, Terminated), (Verb::Completed, Completed)] {
+        let mut plane = Plane::new(TransferApi::Dps);
+        plane.push(AnswerWhen::Stored).unwrap();
+        assert!(matches!(plane.call(Verb::Trigger), Err(Denial::Invalid(_))));
+        let mut flow = plane.flow().completed();
+        flow.transfer.as_mut().unwrap().is_non_finite = true;
+        plane.store(flow);
+        assert_eq!((plane.call(Verb::Status), plane.notifications()), (Ok(Started), vec![]));
+        let mut trigger =
+            Signal { message: Some("t".to_owned()), verb: Verb::Trigger, api: plane.api, control_plane: None };
+        let SignalDecision::Commit(flow) = decide(Records::find(&plane.state, &plane.id), &trigger).unwrap() else {
+            panic!()
+        };
+        assert_eq!((flow.desired, flow.completed, flow.restarts), (Desired::Run, false, 1));
+        plane.store(flow.completed());
+        assert_eq!(decide(Records::find(&plane.state, &plane.id), &trigger), Ok(SignalDecision::Respond(Started)));
+        assert_eq!(plane.call(verb), Ok(end));
+        trigger.message = Some("u".to_owned());
+        assert_eq!(decide(Records::find(&plane.state, &plane.id), &trigger), Err(Denial::NotIn(end)));
     }
 }

@@ -60,7 +60,7 @@ fn result(settings: Option<&str>, asset: &Value) -> String {
 fn an_asset_that_a_start_request_would_refuse_is_named_with_the_reason_even_without_settings() {
     for (changes, expected) in [
         (json!({ "authKey": "X-Key", "authCode": "hidden", "proxyPath": "true" }), "accepted"),
-        (json!({ "isNonFinite": "true" }), "refused: dataAddress: isNonFinite is not supported"),
+        (json!({ "isNonFinite": "often" }), "refused: dataAddress: isNonFinite must be true or false"),
         (json!({ "baseUrl": "ftp://me:hidden@127.0.0.1/" }), "refused: dataAddress: baseUrl must be a URL"),
         (json!({ "method": "HEAD" }), "\"HEAD\" is not supported"),
         (json!({ "oauth2:clientSecret": "hidden" }), "oauth2:clientSecretKey"),

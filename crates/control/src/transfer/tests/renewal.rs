@@ -63,6 +63,7 @@ impl Consumer {
             pulls: true,
             answer: AnswerWhen::Stored,
             gateway: None,
+            is_non_finite: false,
             renewal: Some(TokenRenewal { participants, is_required: profile.requires_renewal(), grant: None }),
         };
         assert_eq!(plane.call(Verb::Create("digest".to_owned(), Ok(Box::new(new)))), Ok(Prepared));

@@ -163,7 +163,7 @@ async fn a_start_request_with_an_unsupported_property_or_a_forbidden_address_is_
     to_secret["destinationDataAddress"] = address(&[("baseUrl", &server), ("authKey", "X-Key"), ("secretName", "s")]);
     for (message, words) in [
         (with_source(&[("baseUrl", &server), ("authKey", "X-Key"), ("secretName", "s")]), "set dps.secrets.dir"),
-        (with_source(&[("baseUrl", &server), ("isNonFinite", "true")]), "isNonFinite"),
+        (with_source(&[("baseUrl", &server), ("isNonFinite", "often")]), "isNonFinite"),
         (to_secret, "only an asset may name"),
         (with_source(&[("baseUrl", &unlisted.url)]), "sourceDataAddress: baseUrl: 127.0.0.2 is not allowed"),
         (to_unlisted, "destinationDataAddress: baseUrl: 127.0.0.2 is not allowed"),

@@ -149,11 +149,11 @@ async fn complete(space: &Dataspace, transfer: &Transfer) {
 }
 
 async fn an_unsupported_asset_is_refused(space: &Dataspace) {
-    let transfer = Transfer::request(space, "unsupported".to_owned(), FILE, &[("isNonFinite", "true")]).await;
+    let transfer = Transfer::request(space, "unsupported".to_owned(), FILE, &[("madeUp", "true")]).await;
     let detail = transfer.wait_for(space, "TERMINATED").await;
     assert!(space.endpoints.reads(&transfer.name).is_empty());
-    assert!(detail.contains("isNonFinite"), "{detail}");
-    figure("an asset with isNonFinite = true: terminated at both control planes, with the name of the property");
+    assert!(detail.contains("madeUp"), "{detail}");
+    figure("an asset with an unknown property: terminated at both control planes, with the name of the property");
 }
 
 async fn a_missing_file_is_reported(space: &Dataspace) {
