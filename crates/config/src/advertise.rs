@@ -27,6 +27,9 @@ pub struct RawAdvertise {
     /// The service's role. An origin stores the data. A cache keeps copies, and receives only reads.
     #[arg(long, value_name = "origin|cache", default_value = "origin")]
     role: ServiceRole,
+    /// Report that the service requires a token. Pelican's clients send their token only then.
+    #[arg(long)]
+    require_token: bool,
     /// The health check: a path below --url, or a complete URL. The check passes if a GET request returns a status from
     /// 200 to 299 [default: check that the host and port of --url accept a connection].
     #[arg(long, value_name = "PATH|URL")]
@@ -95,7 +98,12 @@ impl RawAdvertise {
             timeout: self.health_timeout.0,
             failures: self.health_failures,
         };
-        let ad = Ad { ttl: self.ttl, role: self.role, ..Ad::new(self.url, self.serves.into_iter().collect()) };
+        let ad = Ad {
+            ttl: self.ttl,
+            role: self.role,
+            require_token: self.require_token,
+            ..Ad::new(self.url, self.serves.into_iter().collect())
+        };
         ad.check()?;
         if ad.is_unhealthy() {
             return Err("--ttl: a service is never offered with a ttl of 0s; use at least 10s".to_owned());

@@ -55,6 +55,10 @@ pub struct Ad {
     /// the field.
     #[serde(default, skip_serializing_if = "ServiceRole::is_origin")]
     pub role: ServiceRole,
+    /// Whether the service requires a token from its clients. Directors of release 0.4.0 reject the field from a service,
+    /// and drop it from an ad that they pass on. The complete ad compares greater, and so replaces such a copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_token: bool,
 }
 
 fn default_ttl() -> Span {
@@ -64,7 +68,8 @@ fn default_ttl() -> Span {
 impl Ad {
     /// The fields that a service may send in an advertisement. Unknown fields are ignored only if the advertisement
     /// comes from another director, because directors may run different releases.
-    pub const FIELDS: [&str; 8] = ["url", "serves", "role", "ttl", "instance", "started", "generation", "flows"];
+    pub const FIELDS: [&str; 9] =
+        ["url", "serves", "role", "require_token", "ttl", "instance", "started", "generation", "flows"];
 
     /// Creates an ad with only the required fields.
     pub fn new(url: BaseUrl, serves: BTreeSet<Prefix>) -> Ad {
@@ -77,6 +82,7 @@ impl Ad {
             flows: BTreeMap::new(),
             ttl: default_ttl(),
             role: ServiceRole::Origin,
+            require_token: false,
         }
     }
 
@@ -139,6 +145,11 @@ impl Ad {
     pub(super) fn displaces(&self, node: &Ad) -> bool {
         let is_withdrawal = !self.offers() && !self.is_of_a_node();
         self.is_of_a_service_beside(node) || is_withdrawal && node.instance.starts_with(NODE_INSTANCE_PREFIX)
+    }
+
+    /// Whether `copy` is this ad, or is this ad after a director of release 0.4.0 has passed it on.
+    pub(super) fn is_copied_in(&self, copy: &Ad) -> bool {
+        self == copy || self.require_token && Ad { require_token: false, ..self.clone() } == *copy
     }
 
     pub(super) fn is_of_the_same_process(&self, other: &Ad) -> bool {

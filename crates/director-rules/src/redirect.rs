@@ -41,7 +41,9 @@ impl RedirectHeaders {
         let target = request.query.map_or_else(|| path.to_string(), |query| format!("{path}?{query}"));
         let location = format!("{}{target}", urls.first()?);
 
-        let namespace = format!("namespace={prefix}, require-token=false");
+        // A cache passes the client's token on, so the origin's requirement also applies to a read from a cache.
+        let requires_token = services.iter().any(|(_, ad)| ad.require_token);
+        let namespace = format!("namespace={prefix}, require-token={requires_token}");
         let Some(room) = (MAX_HEAD_BYTES - RESERVED_HEAD_BYTES).checked_sub(location.len() + namespace.len()) else {
             return Some(RedirectHeaders { location, link: None, namespace: None });
         };

@@ -307,3 +307,12 @@ fn the_paths_of_a_service_stay_reserved_throughout_its_planned_downtime() {
         assert_eq!(sent_to(&restarted, at(2), "/x/a"), "root");
     }
 }
+
+#[test]
+fn a_required_token_is_announced_even_if_an_older_director_has_passed_the_advertisement_on() {
+    let (mut director, _) = pair();
+    let complete = Ad { instance: "i".to_owned(), generation: 1, require_token: true, ..ad("s", &["/x"]) };
+    director.receive(at(0), name("s"), Ad { require_token: false, ..complete.clone() }).unwrap();
+    assert_eq!(director.receive(at(0), name("s"), complete), Ok(()));
+    assert_eq!(redirect(&director, "/x/a").unwrap().namespace.unwrap(), "namespace=/x, require-token=true");
+}

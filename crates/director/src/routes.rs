@@ -116,6 +116,7 @@ fn view(table: &Director, name: &ServiceName, record: Option<&AdRecord>) -> AdVi
         url: ad.map(|ad| ad.url.clone()),
         serves: ad.iter().flat_map(|ad| &ad.serves).map(ToString::to_string).collect(),
         role: ad.filter(|ad| !ad.serves.is_empty()).map(|ad| ad.role),
+        require_token: ad.is_some_and(|ad| ad.require_token),
         flows: ad.map_or(0, |ad| ad.flows.len()),
         heard_ms: record.map(|it| now().since(it.last_seen).as_millis() as u64),
         state: state.unwrap_or(if ad.is_some_and(Ad::offers) { "offered" } else { "withdrawn" }).to_owned(),

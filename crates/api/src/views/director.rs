@@ -50,6 +50,9 @@ pub struct AdView {
     /// Whether the service is an origin or a cache. `None` if it serves no path, or if the director is of release 0.3.0
     /// or earlier.
     pub role: Option<ServiceRole>,
+    /// Whether the service requires a token from its clients.
+    #[serde(default)]
+    pub require_token: bool,
     /// The number of flows that the service holds.
     pub flows: usize,
     /// Milliseconds since a director last received an advertisement from the service.

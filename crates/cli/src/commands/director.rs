@@ -163,7 +163,7 @@ impl ClientCommand {
 
 fn print_ads(ads: &[AdView]) -> Result<(), Failure> {
     let mut table = show::table(&["SERVICE", "STATE", "URL", "SERVES", "ROLE", "LAST SEEN", "REASON"]);
-    for AdView { name, url, serves, role, flows, heard_ms, state, detail } in ads {
+    for AdView { name, url, serves, role, flows, heard_ms, state, detail, .. } in ads {
         let serves =
             Vec::from_iter(serves.iter().cloned().chain((*flows > 0).then(|| show::count(*flows, "flow")))).join(" ");
         let why = show::printable(detail.as_deref().unwrap_or_default());

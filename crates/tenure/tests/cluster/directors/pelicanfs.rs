@@ -4,7 +4,7 @@ use std::process::Command;
 
 use axum::{
     Router,
-    http::{Method, Uri},
+    http::{HeaderMap, Method, StatusCode, Uri},
 };
 use tenure_fleet::process::NodeProcess;
 use tokio::net::{TcpListener, TcpSocket};
@@ -93,4 +93,23 @@ async fn pelicanfs_reads_from_a_cache_but_uses_the_origin_for_direct_reads_and_u
     received.retain(|(_, method)| method != Method::HEAD);
     received.dedup();
     assert_eq!(received, [("cache", Method::GET), ("origin", Method::GET), ("origin", Method::PUT)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pelicanfs_sends_its_token_to_a_service_that_requires_one() {
+    let (mut all, secure) = protected();
+    all.restart_all().await;
+    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", port.local_addr().unwrap());
+    let files = Router::new().fallback(async |headers: HeaderMap| match headers.get("authorization") {
+        Some(token) if token == "Bearer made-up" => Ok("protected content"),
+        Some(_) | None => Err(StatusCode::FORBIDDEN),
+    });
+    tokio::spawn(axum::serve(port, files).into_future());
+    let line = format!("private --url {url} --serves /private --require-token --directors {}", secure[0]);
+    let _advertiser = start_advertiser(&all, &line, &tenure("token private --serves /private"));
+    all.all_say("/private", &format!("307 {url}/")).await;
+    let printed = run_script(&all, &secure[1], &["token:/private/a", "/private/b"].map(String::from));
+    figure(format!("pelicanfs with and without a token: {printed:?}"));
+    assert!(printed.starts_with("protected content\ncannot read /private/b"), "{printed}");
 }

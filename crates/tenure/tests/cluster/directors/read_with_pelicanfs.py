@@ -1,7 +1,7 @@
 """Reads files through a director with pelicanfs, and prints each file's content on a line of its own.
 
 Arguments: the director's HOST:PORT, and the paths of the files. `direct:PATH` reads from an origin, and `upload:PATH`
-uploads the file `upload` in the working directory.
+uploads the file `upload` in the working directory. `token:PATH` reads with a token.
 """
 
 import http.client
@@ -32,8 +32,9 @@ http.client.HTTPSConnection(director, context=strict).connect()
 
 for argument in paths:
     mode, _, path = argument.rpartition(":")
+    login = {"headers": {"Authorization": "Bearer made-up"}} if mode == "token" else {}
     # A file system remembers a working service. Use a new one for each file, so that each read asks the director.
-    files = PelicanFileSystem(f"pelican://{director}", skip_instance_cache=True, direct_reads=mode == "direct")
+    files = PelicanFileSystem(f"pelican://{director}", skip_instance_cache=True, direct_reads=mode == "direct", **login)
     try:
         if mode == "upload":
             files.put_file("upload", path)
