@@ -12,22 +12,11 @@ use tenure_document::flow::spec::Text;
 use crate::{
     asset::Asset,
     builder::{Environment, TransferBuilder},
-    create::TransferRequest,
+    create::{ProvidedAsset, TransferRequest},
     data_address::{DataAddress, without_namespace},
     did,
     message::Message,
 };
-
-/// What an asset contributes to its transfer.
-#[derive(Default)]
-pub(crate) struct ProvidedAsset {
-    /// How the gateways serve the transfer, if they do.
-    pub(crate) gateway: Option<Gateway>,
-    /// See [`Asset::name`].
-    pub(crate) name: Option<String>,
-    /// See [`Asset::is_non_finite`].
-    pub(crate) is_non_finite: bool,
-}
 
 impl<E: Environment> TransferBuilder<'_, E> {
     /// Returns the profile for the asset in a request.

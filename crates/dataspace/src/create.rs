@@ -4,7 +4,7 @@ use tenure_config::HTTP_DATA_PROFILES;
 use tenure_control::transfer::{
     TransferApi,
     address::{RemoteAddress, S3_PUSH_PROFILE},
-    gateway::Participants,
+    gateway::{Gateway, Participants},
     profile::{AnswerWhen, OpenEnd, TransferDirection},
     renewal::TokenRenewal,
     rules::NewTransfer,
@@ -16,7 +16,6 @@ use tenure_document::{
 
 use crate::{
     builder::{Environment, TransferBuilder},
-    built_in::ProvidedAsset,
     data_address::DataAddress,
     message::{Message, flow_id},
     tokens,
@@ -47,6 +46,17 @@ pub(crate) struct TransferRequest<'m> {
     pub(crate) callback: Option<&'m str>,
     /// True if notifications have an address even without `callback`.
     pub(crate) has_endpoint: bool,
+}
+
+/// What an asset contributes to its transfer.
+#[derive(Default)]
+pub(crate) struct ProvidedAsset {
+    /// How the gateways serve the transfer, if they do.
+    pub(crate) gateway: Option<Gateway>,
+    /// The name of the asset's object in a destination that names none.
+    pub(crate) name: Option<String>,
+    /// Whether a push stays started after it has sent the asset.
+    pub(crate) is_non_finite: bool,
 }
 
 impl<E: Environment> TransferBuilder<'_, E> {

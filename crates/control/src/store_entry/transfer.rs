@@ -1,5 +1,7 @@
 //! The stored form of a transfer.
 
+pub(crate) mod compat;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -7,13 +9,9 @@ use tenure_document::{
     base_url::BaseUrl,
     flow::{Reason, reason::Code, spec::Sink},
     id::Revision,
-    release::Release,
 };
 
 use super::Flow;
-
-/// The first release whose nodes understand the tokens and the non-finite transfers of Catena-X.
-pub const CATENA_X_RELEASE: Release = Release(0, 5, 0);
 
 /// The states of a transfer, as defined by the Data Plane Signaling protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -175,14 +173,6 @@ pub struct GatewayRecord {
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-impl Transfer {
-    /// Returns the oldest release that handles this transfer correctly. Any release can keep one that has ended.
-    pub(super) fn needs(&self) -> Release {
-        let is_new = self.is_non_finite || self.gateway.as_ref().is_some_and(|gateway| gateway.is_catena_x);
-        if is_new && !self.notified { CATENA_X_RELEASE } else { Release::default() }
-    }
 }
 
 impl Flow {

@@ -20,7 +20,7 @@ use tenure_document::{
     id::{FlowId, Revision},
 };
 
-pub use crate::store_entry::transfer::{CATENA_X_RELEASE, Transfer, TransferApi, TransferState};
+pub use crate::store_entry::transfer::{Transfer, TransferApi, TransferState, compat::CATENA_X_RELEASE};
 use crate::{
     cluster_state::ClusterState,
     lifecycle::{Lifecycle, Records},

@@ -26,11 +26,9 @@ pub use crate::store_entry::transfer::{TokenGrant, TokenRenewal};
 use crate::{
     cluster_state::ClusterState,
     flow_status::state::HolderStage,
-    store_entry::{Desired, Flow},
+    store_entry::{Desired, Flow, transfer::compat::CATENA_X_RELEASE},
 };
 
-/// The first release that keeps a flow running when its token is replaced.
-const KEEPS_RUNNING_RELEASE: Release = Release(0, 5, 0);
 /// Maximum time by which a token is renewed ahead of its expiry. A short-lived token is renewed after three quarters of
 /// its lifetime.
 const MAX_RENEWAL_MARGIN: Duration = Duration::from_secs(60);
@@ -269,7 +267,7 @@ fn need(status: ReaderStatus) -> Need {
     match (status.stage, status.code) {
         (HolderStage::Stopping | HolderStage::Ended, _) => Need::Nothing,
         (_, Some(Code::SourceFailed)) => Need::Refused,
-        _ if status.release >= KEEPS_RUNNING_RELEASE => Need::NextRequest,
+        _ if status.release >= CATENA_X_RELEASE => Need::NextRequest,
         _ => Need::Nothing,
     }
 }
