@@ -64,7 +64,8 @@ fn an_asset_that_a_start_request_would_refuse_is_named_with_the_reason_even_with
         (json!({ "baseUrl": "ftp://me:hidden@127.0.0.1/" }), "refused: dataAddress: baseUrl must be a URL"),
         (json!({ "method": "HEAD" }), "\"HEAD\" is not supported"),
         (json!({ "oauth2:clientSecret": "hidden" }), "oauth2:clientSecretKey"),
-        (json!({ "type": "AmazonS3", "secretAccessKey": "hidden" }), "other_data_plane: "),
+        (json!({ "type": "AzureStorage", "key": "hidden" }), "other_data_plane: "),
+        (json!({ "type": "AmazonS3", "secretAccessKey": "hidden" }), "unsupported properties: [\"baseUrl\"]"),
     ] {
         let found = result(None, &asset("a", changes));
         assert!(found.contains(expected), "{found}");
@@ -104,9 +105,9 @@ fn reach_and_secrets_are_checked_only_with_settings() {
 fn the_registration_decides_which_address_and_which_types_are_checked() {
     let (legacy, old) = (legacy_settings(), asset("a", json!({ "type": "ProxyHttpData" })));
     let new = json!({ "@id": "a", "dataplaneMetadata": { "properties": old["dataAddress"] } });
-    let types = format!("{legacy}source-types = ['HttpData', 'AmazonS3']\n");
-    let s3 = json!({ "dataAddress": { "type": "AmazonS3", "bucketName": "b" } });
-    let both = json!({ "dataAddress": s3["dataAddress"], "dataplaneMetadata": new["dataplaneMetadata"] });
+    let types = format!("{legacy}source-types = ['HttpData', 'AzureStorage']\n");
+    let azure = json!({ "dataAddress": { "type": "AzureStorage", "container": "c" } });
+    let both = json!({ "dataAddress": azure["dataAddress"], "dataplaneMetadata": new["dataplaneMetadata"] });
     let custom =
         json!({ "dataplaneMetadata": { "properties": asset("a", json!({ "type": "Custom" }))["dataAddress"] } });
     for (settings, asset, expected) in [
@@ -114,13 +115,13 @@ fn the_registration_decides_which_address_and_which_types_are_checked() {
         (Some(legacy.as_str()), &new, "does not send dataplaneMetadata"),
         (Some(SETTINGS), &old, "copy the properties of dataAddress"),
         (Some(SETTINGS), &new, "accepted"),
-        (Some(SETTINGS), &s3, "refused: the address type \"AmazonS3\" is not supported"),
+        (Some(SETTINGS), &azure, "refused: the address type \"AzureStorage\" is not supported"),
         (Some(SETTINGS), &custom, "accepted"),
-        (Some(legacy.as_str()), &s3, "other_data_plane: "),
+        (Some(legacy.as_str()), &azure, "other_data_plane: "),
         (None, &new, "accepted"),
         (None, &both, "accepted"),
         (Some(types.as_str()), &old, "other_data_plane: "),
-        (Some(types.as_str()), &s3, "refused: "),
+        (Some(types.as_str()), &azure, "refused: "),
     ] {
         let found = result(settings, asset);
         assert!(found.contains(expected), "{asset}: {found}");

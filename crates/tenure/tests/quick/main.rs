@@ -8,5 +8,6 @@ mod data_port;
 mod dps_check;
 mod features;
 mod files_in_variables;
+mod open_requests;
 mod released;
 mod three_nodes;

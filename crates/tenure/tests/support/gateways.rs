@@ -43,6 +43,15 @@ impl Gateways {
 
     /// Starts one server for each binary.
     pub(crate) async fn of(programs: &[PathBuf]) -> Gateways {
+        Gateways::launch(programs, "").await
+    }
+
+    /// Starts one server, whose `[dps]` table continues with `settings`.
+    pub(crate) async fn with(settings: &str) -> Gateways {
+        Gateways::launch(&[program()], settings).await
+    }
+
+    async fn launch(programs: &[PathBuf], settings: &str) -> Gateways {
         let (dir, mut urls) = (TempDir::new().unwrap(), Vec::new());
         let (mut fleet, secrets) = (Fleet::new(&program(), dir.path()), dir.path().join("secrets"));
         fs::create_dir(&secrets).unwrap();
@@ -50,7 +59,7 @@ impl Gateways {
             let (listen, data) = (free_address(), free_address());
             let text = format!(
                 "[dps]\nlisten = '{listen}'\ndata = '{data}'\nurl = '{PUBLIC_URL}'\nreach = ['127.0.0.1/32']\n\
-                 http-data = true\nsecrets.dir = '{}'",
+                 http-data = true\nsecrets.dir = '{}'\n{settings}",
                 secrets.display()
             );
             let file = dir.path().join(format!("{}.toml", urls.len()));
@@ -86,7 +95,7 @@ impl Gateways {
         let (url, began) = (format!("{}/{path}", self.urls[server].0), Instant::now());
         loop {
             match self.http.post(&url).json(message).send().await {
-                Ok(response) => return (response.status().as_u16(), response.json().await.unwrap()),
+                Ok(response) => return (response.status().as_u16(), response.json().await.unwrap_or_default()),
                 Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
             }
         }
@@ -107,6 +116,11 @@ impl Gateways {
         Access { path: path.to_owned(), token: token.to_owned() }
     }
 
+    pub(crate) async fn start_push(&self, message: &Value) {
+        let (status, response) = self.signal(0, "start", message).await;
+        assert_eq!(status, 200, "{response}");
+    }
+
     /// Sends a request such as `suspend`, which must succeed.
     pub(crate) async fn tell(&self, server: usize, id: &str, verb: &str) {
         let message = json!({ "messageId": self.messages.fetch_add(1, Relaxed).to_string() });
@@ -125,6 +139,16 @@ impl Gateways {
         let response = self.request(server, access, Method::GET, rest).send().await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     }
+}
+
+/// Returns the message that starts a push. The destination's `type` selects the profile.
+pub(crate) fn push_message(id: &str, asset: Value, destination: &Value) -> Value {
+    let (mut message, kind) = (start_message(id, asset), destination["type"].as_str().unwrap_or("HttpData"));
+    let properties =
+        destination.as_object().unwrap().iter().map(|(name, value)| json!({ "name": name, "value": value }));
+    message["profile"] = format!("{kind}-PUSH").into();
+    message["dataAddress"] = json!({ "endpointType": kind, "endpointProperties": Value::from_iter(properties) });
+    message
 }
 
 pub(crate) fn start_message(id: &str, asset: Value) -> Value {

@@ -167,7 +167,7 @@ async fn a_start_request_with_an_unsupported_property_or_a_forbidden_address_is_
         (to_secret, "only an asset may name"),
         (with_source(&[("baseUrl", &unlisted.url)]), "sourceDataAddress: baseUrl: 127.0.0.2 is not allowed"),
         (to_unlisted, "destinationDataAddress: baseUrl: 127.0.0.2 is not allowed"),
-        (start(&plane, "t", "AmazonS3-PUSH", asset(&server, "")), "unknown profile"),
+        (start(&plane, "t", "AzureStorage-PUSH", asset(&server, "")), "unknown profile"),
     ] {
         let (status, response) = call(&plane, "/start", Some(&message)).await;
         assert!(status == 400 && response.to_string().contains(words), "{status} {response}");

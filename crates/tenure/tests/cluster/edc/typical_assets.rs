@@ -1,5 +1,5 @@
 //! Transfers 14 assets whose addresses are typical of EDC's samples, Tractus-X and Catena-X, and checks what the assets'
-//! server and the consumer receive. `tenure dps check` must predict which of them work.
+//! server and the consumer receive. `tenure dps check` must accept all of them.
 
 use std::{
     collections::BTreeMap,
@@ -19,13 +19,12 @@ use axum::{
 };
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tenure_testbed::size::size;
 use tokio::net::TcpListener;
 
 use super::{
     control_plane::{Side, text},
     dataspace::{ASSET_SECRET, Dataspace, RECEIVER_KEY},
-    rig,
+    rig::{self, data_plane::SECRET_PATH},
     transfer::{Case, Transfer, endpoint_reference},
 };
 use crate::support::cluster::{TIMEOUT, figure, program, until};
@@ -38,7 +37,7 @@ const NOTIFICATION: &str = "{\"text\":\r\n\"Köln\"}";
 /// The headers that are compared. The asset's server must not receive any of them unless a case expects it.
 const WATCHED_HEADERS: [&str; 4] = ["authorization", "content-type", "x-api-key", "x-site"];
 
-/// Returns the assets that work. In an address, `BACKEND` stands for the URL of the asset's server. `request` is what the
+/// Returns the `HttpData` assets that are transferred once. In an address, `BACKEND` stands for the URL of the asset's server. `request` is what the
 /// consumer of a pull sends below the endpoint, and `seen` is what the asset's server must receive.
 fn working_assets() -> Value {
     let with_oauth2 = |mut address: Value| {
@@ -99,33 +98,23 @@ pub(super) async fn run(dir: &Path, space: &Dataspace) {
         let address = address.to_string().replace("BACKEND", &format!("{}/{name}", backend.url));
         space.provider.add_asset(name, serde_json::from_str(&address).expect("JSON")).await;
     }
-    space.provider.add_asset("s3", s3_address(&backend, "from")).await;
+    space.provider.add_asset("s3", s3_address(&backend)).await;
 
-    the_check_names_only_the_two_other_assets(dir, space).await;
+    the_check_accepts_every_asset(dir, space).await;
     join_all(working.iter().map(|(name, asset)| transfer(space, &backend, name, asset))).await;
-    figure(format!("{} of 14 typical assets work, in {:.0?}", working.len(), start.elapsed()));
-    // EDC repeats a refused start for 16 seconds, so only the long tier waits for these two.
-    if size(12, 14) == 14 {
-        tokio::join!(a_repeated_push_is_refused(space), an_s3_asset_finds_no_data_plane(space, &backend));
-        assert_eq!([backend.seen("repeated-push").len(), backend.seen("s3").len()], [0, 0]);
-    }
+    tokio::join!(a_repeated_push_stays_started(space), an_s3_asset_is_pulled(space, &backend));
+    figure(format!("{} of 14 typical assets work, in {:.0?}", working.len() + 2, start.elapsed()));
 }
 
-async fn the_check_names_only_the_two_other_assets(dir: &Path, space: &Dataspace) {
+async fn the_check_accepts_every_asset(dir: &Path, space: &Dataspace) {
     let (list, file) = (space.provider.post("assets/request", "QuerySpec", json!({})).await, dir.join("assets.json"));
     fs::write(&file, list.to_string()).expect("the list is written");
     let mut check = Command::new(program());
     check.args(["dps", "check", "-f"]).arg(file).arg("--config").arg(dir.join("provider/n1.toml"));
     let output = check.output().expect("the check runs");
     let [printed, warnings] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert_eq!((output.status.code(), &*warnings), (Some(1), ""), "{printed}");
-    let mut lines = Vec::from_iter(printed.lines());
-    assert_eq!(lines.pop(), Some("14 assets: 12 accepted, 1 refused, 1 for another data plane"), "{printed}");
-    lines.sort_unstable();
-    let [repeated, s3] = lines[..] else { panic!("{printed}") };
-    assert!(repeated.starts_with("repeated-push: refused: ") && repeated.contains("isNonFinite"), "{printed}");
-    assert!(s3.starts_with("s3: stays with another data plane: ") && s3.contains("AmazonS3"), "{printed}");
-    printed.lines().for_each(|line| figure(format!("tenure dps check: {line}")));
+    assert_eq!((output.status.code(), &*warnings), (Some(0), ""), "{printed}");
+    assert_eq!(printed.trim(), "14 assets: 14 accepted, 0 refused, 0 for another data plane");
 }
 
 async fn transfer(space: &Dataspace, backend: &Backend, name: &str, asset: &Value) {
@@ -168,27 +157,32 @@ async fn pull(space: &Dataspace, transfer: &Transfer, request: &str) -> (HeaderM
     (headers, body.to_vec())
 }
 
-async fn a_repeated_push_is_refused(space: &Dataspace) {
+async fn a_repeated_push_stays_started(space: &Dataspace) {
     let transfer = Transfer::of_asset(space, "repeated-push".to_owned(), PUSH).await;
-    let detail = transfer.wait_for(space, "TERMINATED").await;
-    assert!(detail.contains("isNonFinite"), "{detail}");
-    figure(format!("repeated-push is terminated with {detail}"));
+    let complete = || space.endpoints.deliveries("repeated-push").iter().filter(|it| it.checksum.is_some()).count();
+    until("the first push arrives", TIMEOUT, async || complete() == 1).await;
+    let (port, id) = (space.data_planes[0].1.port, transfer.id(Side::Provider));
+    let trigger = rig::client().post(format!("http://127.0.0.1:{port}/{SECRET_PATH}/v1/dataflows/{id}/trigger"));
+    assert_eq!(trigger.send().await.expect("a response").status(), StatusCode::NO_CONTENT);
+    until("the second push arrives", TIMEOUT, async || complete() == 2).await;
+    transfer.wait_for(space, "STARTED").await;
+    transfer.send(space, "terminate").await;
+    transfer.wait_for(space, "TERMINATED").await;
 }
 
-async fn an_s3_asset_finds_no_data_plane(space: &Dataspace, backend: &Backend) {
-    let (edc, destination) = (&space.consumer, s3_address(backend, "to"));
-    let request = json!({ "contractId": edc.negotiate("s3").await, "transferType": "AmazonS3-PUSH", "dataDestination": destination });
-    let id = text(&edc.post_for_provider("transferprocesses", "TransferRequest", request).await["@id"]);
-    let ended = edc.poll(async || {
-        let found = edc.get(&format!("transferprocesses/{id}")).await;
-        if found["state"] == "TERMINATED" { Ok(found["errorDetail"].to_string()) } else { Err(found.to_string()) }
-    });
-    figure(format!("s3 is terminated with {}", ended.await));
+/// Other tests check the signature, with MinIO.
+async fn an_s3_asset_is_pulled(space: &Dataspace, backend: &Backend) {
+    let transfer = Transfer::of_asset(space, "s3".to_owned(), PULL).await;
+    assert!(pull(space, &transfer, "GET ").await.1 == content("s3"));
+    let seen = backend.seen("s3");
+    assert!(seen[0].starts_with("GET /from/a.txt; authorization: AWS4-HMAC-SHA256 Credential=made-up/"), "{seen:?}");
 }
 
-fn s3_address(backend: &Backend, bucket: &str) -> Value {
-    let url = format!("{}/s3", backend.url);
-    json!({ "type": "AmazonS3", "region": "us-east-1", "bucketName": bucket, "keyName": "a.txt", "endpointOverride": url })
+fn s3_address(backend: &Backend) -> Value {
+    json!({
+        "type": "AmazonS3", "region": "us-east-1", "bucketName": "from", "keyName": "a.txt",
+        "endpointOverride": format!("{}/s3", backend.url), "accessKeyId": "made-up", "secretAccessKey": "made-up",
+    })
 }
 
 /// Returns the bytes of an asset. They differ between assets, and are not valid UTF-8.

@@ -34,6 +34,8 @@ pub(super) struct BackendState {
     pub(super) logins: Vec<String>,
     /// An `Authorization` header that gets status 401.
     pub(super) revoked: Option<&'static str>,
+    /// Has another reference for each open response of `/mebibytes`.
+    pub(super) downloads: Arc<()>,
 }
 
 impl Backend {
@@ -87,9 +89,14 @@ async fn respond(state: Arc<Mutex<BackendState>>, request: Request) -> Response 
             (code.parse::<StatusCode>().unwrap(), headers, "internals").into_response()
         }
         [.., "redirect"] => (StatusCode::FOUND, [("location", head.uri.query().unwrap())]).into_response(),
+        [.., "paged"] => {
+            let host = head.headers["host"].to_str().unwrap();
+            [("link", format!("<http://{host}{}?page=2>; rel=next", head.uri.path()))].into_response()
+        }
         [.., "mebibytes", count] => {
-            let chunk = Ok::<_, Infallible>(Bytes::from(vec![b'x'; MIB]));
-            Body::from_stream(stream::repeat(chunk).take(count.parse().unwrap())).into_response()
+            let (chunk, reading) = (Bytes::from(vec![b'x'; MIB]), Arc::clone(&state.lock().unwrap().downloads));
+            let chunks = stream::repeat((chunk, reading)).map(|(chunk, _)| Ok::<_, Infallible>(chunk));
+            Body::from_stream(chunks.take(count.parse().unwrap())).into_response()
         }
         [.., "broken"] => Body::from_stream(ticks().take(3).chain(stream::iter([Err("broken")]))).into_response(),
         [.., "silent"] => Body::from_stream(ticks().take(1).chain(stream::pending())).into_response(),

@@ -14,7 +14,7 @@ use tokio::{
 use super::backend::{Backend, MIB};
 use crate::support::{
     cluster::{TIMEOUT, until},
-    gateways::{Access, Gateways},
+    gateways::{Access, Gateways, PUBLIC_URL, start_message},
 };
 
 fn all_options() -> Value {
@@ -126,16 +126,31 @@ async fn a_response_keeps_its_status_but_only_a_transparent_asset_shows_errors_a
 }
 
 #[tokio::test]
+async fn a_link_leads_to_the_gateway_and_the_headers_via_and_allow_are_sent() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    let asset = backend.asset("/api", json!({ "proxyPath": true, "type": "ProxyHttpData" }));
+    let access = gateways.pull(0, "t", asset).await;
+    let page = gateways.request(0, &access, Method::GET, "/paged").send().await.unwrap();
+    assert_eq!(page.headers()["link"], format!("<{PUBLIC_URL}{}/paged?page=2>; rel=next", access.path));
+    assert_eq!(backend.header("via").unwrap(), "1.1 tenure");
+    let refused = gateways.request(0, &access, Method::DELETE, "").send().await.unwrap();
+    assert_eq!((refused.status().as_u16(), refused.headers()["allow"].to_str().unwrap()), (405, "GET, HEAD"));
+}
+
+#[tokio::test]
 async fn a_consumer_with_too_many_open_requests_does_not_lock_out_another() {
     let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
-    let greedy = gateways.pull(0, "greedy", backend.asset("/silent", json!({}))).await;
-    let other = gateways.pull(0, "other", backend.asset("/api", json!({}))).await;
-    let open = || gateways.request(0, &greedy, Method::GET, "").send();
-    let responses: Vec<_> = stream::iter(0..256).map(|_| open()).buffered(32).collect().await;
+    let pull = |id| gateways.pull(0, id, backend.asset("/silent", json!({})));
+    let greedy = [pull("first").await, pull("second").await];
+    let mut other = start_message("other", backend.asset("/api", json!({})));
+    other["counterPartyId"] = "another consumer".into();
+    let other = gateways.started(0, &other).await;
+    let open = |number: usize| gateways.request(0, &greedy[number % 2], Method::GET, "").send();
+    let responses: Vec<_> = stream::iter(0..256).map(open).buffered(32).collect().await;
     assert!(responses.iter().all(|response| response.as_ref().unwrap().status() == 200));
-    assert_eq!((open().await.unwrap().status().as_u16(), gateways.get(0, &other, "").await.0), (503, 200));
+    assert_eq!((open(0).await.unwrap().status().as_u16(), gateways.get(0, &other, "").await.0), (503, 200));
     drop(responses);
-    until("the closed requests no longer count", TIMEOUT, async || open().await.unwrap().status() == 200).await;
+    until("the closed requests no longer count", TIMEOUT, async || open(0).await.unwrap().status() == 200).await;
 }
 
 #[tokio::test]

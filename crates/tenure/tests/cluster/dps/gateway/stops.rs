@@ -1,6 +1,6 @@
 //! The gateways of several servers while servers fail and transfers stop.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use reqwest::Method;
@@ -105,4 +105,26 @@ async fn a_stop_cuts_off_open_responses_and_holds_on_a_server_that_is_cut_off() 
     let (stopped, unknown) = tokio::join!(gateways.get(lonely, &access, ""), gateways.get(lonely, &running, ""));
     assert!(matches!((stopped.0, unknown.0), (410 | 503, 503)), "{stopped:?} {unknown:?}");
     assert_eq!(backend.state().requests.len(), sent);
+}
+
+#[tokio::test]
+async fn a_stop_closes_the_connections_of_a_consumer_that_does_not_read() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    let access = gateways.pull(0, "t", backend.asset("/mebibytes/100000", json!({}))).await;
+    // Without a timeout, so that only the server can close the connection.
+    let (http, request) = gateways.request(0, &access, Method::GET, "").timeout(TIMEOUT * 10).build_split();
+    let unread = http.execute(request.unwrap()).await.unwrap();
+    let sent = async || gateways.fleet.api(0).flow("dps.t").await.unwrap()["rates"]["bytes"].as_u64();
+    let (last, same) = (Cell::new(None), Cell::new(0));
+    until("the buffers are full", TIMEOUT, async || {
+        let now = sent().await;
+        same.set(if now > Some(0) && last.replace(now) == now { same.get() + 1 } else { 0 });
+        same.get() > 30
+    })
+    .await;
+    assert_eq!(Arc::strong_count(&backend.state().downloads), 2);
+    gateways.tell(0, "t", "terminate").await;
+    until("the asset's connection is closed", TIMEOUT, async || Arc::strong_count(&backend.state().downloads) == 1)
+        .await;
+    assert!(unread.bytes().await.is_err());
 }
