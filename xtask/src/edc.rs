@@ -20,6 +20,11 @@ const LEGACY_VERSION: &str = "0.15.1";
 /// The first release of EDC that uses Data Plane Signaling by default.
 const DPS_VERSION: &str = "0.18.0";
 const KIT_VERSION: &str = "1.2.0";
+/// The module of the cluster tests that need [`tractus_x`].
+pub(crate) const TRACTUS_X_TESTS: &str = "edc::tractus_x::";
+const TRACTUS_X_VERSION: &str = "0.10.0";
+/// The client of the vault, from the version of EDC that this release of Tractus-X is built on.
+const VAULT_CLIENT: &str = "org.eclipse.edc:vault-hashicorp:0.13.0";
 const CONTROL_PLANE: [&str; 2] = ["controlplane-base-bom", "iam-mock"];
 
 /// The control plane that `cargo xtask test` runs.
@@ -30,6 +35,19 @@ pub(crate) fn control_plane() -> JavaProgram {
 /// EDC's own data plane, which a benchmark compares Tenure with.
 pub(crate) fn data_plane() -> JavaProgram {
     edc("data plane", LEGACY_VERSION, "TENURE_EDC_DATA_PLANE", ["dataplane-base-bom", "dataplane-feature-sql-bom"])
+}
+
+/// The control plane and the data plane of Tractus-X.
+pub(crate) fn tractus_x() -> [JavaProgram; 2] {
+    let program = |part: &str, variable, others: &[&str]| {
+        let base = format!("org.eclipse.tractusx.edc:edc-{part}plane-base:{TRACTUS_X_VERSION}");
+        let artifacts = [base.as_str()].iter().chain(others).map(ToString::to_string).collect();
+        JavaProgram { title: format!("Tractus-X {TRACTUS_X_VERSION} {part} plane"), variable, artifacts }
+    };
+    [
+        program("control", "TENURE_TRACTUS_X_CONTROL_PLANE", &[VAULT_CLIENT]),
+        program("data", "TENURE_TRACTUS_X_DATA_PLANE", &[]),
+    ]
 }
 
 fn edc(part: &str, version: &str, variable: &'static str, artifacts: [&str; 2]) -> JavaProgram {

@@ -65,6 +65,13 @@ impl Programs {
         for program in [edc::control_plane(), brokers::kafka()] {
             self.set(program.variable, &program.class_path(None)?);
         }
+        if tier == Tier::Gate {
+            self.skip(edc::TRACTUS_X_TESTS, "the tests with Tractus-X: add --full");
+        } else {
+            for program in edc::tractus_x() {
+                self.set(program.variable, &program.class_path(None)?);
+            }
+        }
         self.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
         self.skip(interop::TESTS, "the sources against other people's servers: `cargo xtask interop`");
 

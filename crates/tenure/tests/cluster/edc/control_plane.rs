@@ -16,7 +16,10 @@ use crate::support::cluster::TIMEOUT;
 
 /// EDC's web contexts. Each one has its own port, counted from the first port of the control plane.
 const CONTEXTS: [&str; 5] = ["management", "protocol", "control", "signaling", "version"];
-const PROTOCOL: &str = "dataspace-protocol-http:2025-1";
+
+/// The name of a version of the Dataspace Protocol, and the end of its URL.
+pub(super) type Protocol = (&'static str, &'static str);
+const PROTOCOL_2025: Protocol = ("dataspace-protocol-http:2025-1", "/2025-1");
 
 /// The API over which a control plane drives its data plane.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,20 +78,34 @@ pub(super) struct ControlPlane {
     api: Signalling,
     dir: PathBuf,
     class_path: String,
+    settings: String,
+    protocol: Protocol,
     http: reqwest::Client,
 }
 
 impl ControlPlane {
     pub(super) async fn start(dir: &Path, side: Side, api: Signalling, class_path: &str) -> ControlPlane {
-        let jvm = Jvm::edc(&dir.join(format!("{}.log", side.name())), FRUGAL, class_path, &side.settings()).await;
-        ControlPlane { jvm, side, api, dir: dir.to_owned(), class_path: class_path.to_owned(), http: rig::client() }
+        ControlPlane::start_with(dir, side, (api, PROTOCOL_2025), class_path, "").await
+    }
+
+    /// Starts a control plane that has further `settings`.
+    pub(super) async fn start_with(
+        dir: &Path,
+        side: Side,
+        (api, protocol): (Signalling, Protocol),
+        class_path: &str,
+        settings: &str,
+    ) -> ControlPlane {
+        let (settings, class_path) = (side.settings() + settings, class_path.to_owned());
+        let jvm = Jvm::edc(&dir.join(format!("{}.log", side.name())), FRUGAL, &class_path, &settings).await;
+        ControlPlane { jvm, side, api, dir: dir.to_owned(), class_path, settings, protocol, http: rig::client() }
     }
 
     /// Kills the control plane and starts it again. It forgets everything, including its data planes.
     pub(super) async fn restart(&mut self) {
         self.jvm.kill();
         let log = self.dir.join(format!("{}-restarted.log", self.side.name()));
-        self.jvm = Jvm::edc(&log, FRUGAL, &self.class_path, &self.side.settings()).await;
+        self.jvm = Jvm::edc(&log, FRUGAL, &self.class_path, &self.settings).await;
     }
 
     pub(super) async fn get(&self, path: &str) -> Value {
@@ -137,11 +154,15 @@ impl ControlPlane {
 
     /// Waits until Tenure has registered itself, and EDC can select it.
     pub(super) async fn wait_for_registration(&self) {
+        self.wait_for_data_plane("tenure").await;
+    }
+
+    pub(super) async fn wait_for_data_plane(&self, id: &str) {
         let ready = if self.api == Signalling::Legacy { "AVAILABLE" } else { "REGISTERED" };
         self.poll(async || {
             let all = self.get("dataplanes").await;
-            let is_there = all.as_array().into_iter().flatten().any(|it| it["@id"] == "tenure" && it["state"] == ready);
-            if is_there { Ok(()) } else { Err(format!("Tenure is not {ready}: {all}")) }
+            let is_there = all.as_array().into_iter().flatten().any(|it| it["@id"] == id && it["state"] == ready);
+            if is_there { Ok(()) } else { Err(format!("{id} is not {ready}: {all}")) }
         })
         .await;
     }
@@ -173,7 +194,7 @@ impl ControlPlane {
     pub(super) async fn negotiate(&self, asset: &str) -> Value {
         let request = json!({ "@id": asset, "counterPartyId": Side::Provider.name() });
         let dataset = self.post_for_provider("catalog/dataset/request", "DatasetRequest", request).await;
-        let offer = &dataset["hasPolicy"][0]["@id"];
+        let offer = dataset.pointer("/hasPolicy/0/@id").or(dataset.pointer("/odrl:hasPolicy/@id"));
         let offer = json!({ "@type": "Offer", "@id": offer, "assigner": Side::Provider.name(), "target": asset });
         let request = json!({ "policy": self.policy(offer) });
         let start = async || {
@@ -197,8 +218,8 @@ impl ControlPlane {
 
     /// Posts a request that makes this control plane contact the provider.
     pub(super) async fn post_for_provider(&self, path: &str, kind: &str, mut body: Value) -> Value {
-        body["counterPartyAddress"] = format!("{}/2025-1", Side::Provider.url("protocol")).into();
-        body["protocol"] = PROTOCOL.into();
+        body["counterPartyAddress"] = (Side::Provider.url("protocol") + self.protocol.1).into();
+        body["protocol"] = self.protocol.0.into();
         self.post(path, kind, body).await
     }
 

@@ -9,6 +9,8 @@ mod control_plane;
 mod dataspace;
 mod issuer;
 mod scenario;
+#[cfg(feature = "s3")]
+mod tractus_x;
 mod transfer;
 mod typical_assets;
 

@@ -20,13 +20,16 @@ pub(crate) struct DataPlane {
     pub(crate) fleet: Fleet,
     /// The port of the balancer for control planes.
     pub(crate) port: u16,
+    /// The address of the balancer for consumers.
+    pub(crate) data: SocketAddr,
     /// The address of each node's listener for control planes.
     pub(crate) listeners: Vec<SocketAddr>,
 }
 
 impl DataPlane {
     /// Configures a cluster in a new directory, without starting its nodes. `settings` continues the `[dps]` table, and
-    /// `BALANCER` in it stands for the balancer's URL. `store` is the URL of a database, if the store is not embedded.
+    /// `BALANCER` in it stands for the balancer's URL. They may begin with another `url`. `store` is the URL of a database,
+    /// if the store is not embedded.
     pub(crate) async fn plan(dir: &Path, nodes: usize, store: Option<&str>, settings: &str) -> DataPlane {
         fs::create_dir(dir).expect("the cluster's directory");
         let mut fleet = Fleet::new(&program(), dir);
@@ -34,12 +37,14 @@ impl DataPlane {
         let (listeners, data) = (addresses(), addresses());
         let (port, data_port) = (balancer::start(listeners.clone()).await, balancer::start(data.clone()).await);
         let settings = settings.replace("BALANCER", &format!("http://127.0.0.1:{port}"));
+        let url =
+            if settings.starts_with("url =") { String::new() } else { format!("url = 'http://127.0.0.1:{data_port}'") };
         let env = Vec::from_iter(store.map(|url| ("TENURE_STORE".to_owned(), url.to_owned())));
         for (node, (listen, data)) in listeners.iter().zip(data).enumerate() {
             let file = dir.join(format!("n{}.toml", node + 1));
             let text = format!(
                 "[dps]\nlisten = '{listen}'\npath.value = '{SECRET_PATH}'\ndata = '{data}'\n\
-                 url = 'http://127.0.0.1:{data_port}'\nreach = ['127.0.0.0/8']\n{settings}"
+                 {url}\nreach = ['127.0.0.0/8']\n{settings}"
             );
             fs::write(&file, text).expect("the settings are written");
             fleet.plan(&["--config", &file.to_string_lossy()], &env).expect("a plan");
@@ -47,7 +52,7 @@ impl DataPlane {
                 fleet.plan_mut(node).join.clear();
             }
         }
-        DataPlane { fleet, port, listeners }
+        DataPlane { fleet, port, data: ([127, 0, 0, 1], data_port).into(), listeners }
     }
 
     /// Starts a cluster with the embedded store, and waits until all nodes vote.
