@@ -1,7 +1,7 @@
 //! Lets the requests that carry users' data finish before the process exits.
 //!
-//! A shutdown first fails the readiness check. A load balancer needs time to notice that, so new requests are served for
-//! as long as they keep arriving. The ports then stop accepting requests, and the open ones finish.
+//! A shutdown first fails the readiness check. A load balancer needs a few checks to notice that, so new requests are served
+//! until then, and for as long as they keep arriving. The ports then stop accepting requests, and the open ones finish.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,6 +19,8 @@ use crate::problem::Problem;
 
 /// The time without a new request after which the load balancer is taken to have stopped sending any.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
+/// The number of failed checks after which most load balancers give up on a server.
+const FAILED_PROBES: u32 = 3;
 /// No load balancer follows the readiness check if nobody has requested it for this long.
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -38,8 +40,9 @@ struct Shared {
 struct Activity {
     last_request: Option<Instant>,
     last_probe: Option<Instant>,
-    /// Set by the shutdown, to the time after which no request is accepted.
-    accepts_until: Option<Instant>,
+    /// The longest time between two checks. The shortest says little, because several load balancers may be checking.
+    probe_interval: Duration,
+    is_shutting_down: bool,
 }
 
 /// A request or a connection for which the shutdown waits until this value is dropped.
@@ -54,7 +57,7 @@ impl OpenRequests {
     pub fn note_request(&self) -> bool {
         let mut activity = self.0.activity.lock();
         activity.last_request = Some(Instant::now());
-        activity.accepts_until.is_none()
+        !activity.is_shutting_down
     }
 
     /// Makes the shutdown wait for a request.
@@ -73,8 +76,13 @@ impl OpenRequests {
     /// Fails once the shutdown has begun.
     pub fn check_ready(&self) -> Result<(), Problem> {
         let mut activity = self.0.activity.lock();
-        activity.last_probe = Some(Instant::now());
-        activity.accepts_until.map_or(Ok(()), |_| Err(Problem::retry_later("not_ready", "this node is shutting down")))
+        let interval = activity.last_probe.replace(Instant::now()).map(|last| last.elapsed());
+        let interval = interval.filter(|interval| *interval < MAX_PROBE_INTERVAL).unwrap_or_default();
+        activity.probe_interval = activity.probe_interval.max(interval);
+        match activity.is_shutting_down {
+            true => Err(Problem::retry_later("not_ready", "this node is shutting down")),
+            false => Ok(()),
+        }
     }
 
     /// Completes when the ports must stop accepting requests.
@@ -86,12 +94,12 @@ impl OpenRequests {
     /// Begins a shutdown whose requests must end within `limit`. The future completes when the last one has ended. New
     /// requests are accepted for at most half of that time.
     pub fn shut_down(&self, limit: Duration) -> impl Future<Output = ()> + Send + use<> {
-        let (shared, latest) = (Arc::clone(&self.0), Instant::now() + limit / 2);
-        shared.activity.lock().accepts_until = Some(latest);
+        let (shared, began) = (Arc::clone(&self.0), Instant::now());
+        shared.activity.lock().is_shutting_down = true;
         async move {
             loop {
-                let end = shared.activity.lock().quiet_at();
-                match end.map(|end| end.min(latest)) {
+                let end = shared.activity.lock().quiet_at(began);
+                match end.map(|end| end.min(began + limit / 2)) {
                     Some(end) if Instant::now() < end => sleep_until(end).await,
                     Some(_) | None => break,
                 }
@@ -109,10 +117,11 @@ pub fn closing(mut response: Response) -> Response {
 }
 
 impl Activity {
-    /// Returns when the load balancer will have been quiet for long enough, or `None` if there is no sign of one.
-    fn quiet_at(&self) -> Option<Instant> {
+    /// Returns when the load balancer will have noticed the shutdown and been quiet for long enough, or `None` if there is
+    /// no sign of one.
+    fn quiet_at(&self, began: Instant) -> Option<Instant> {
         self.last_probe.filter(|at| at.elapsed() < MAX_PROBE_INTERVAL)?;
-        Some(self.last_request? + QUIET_PERIOD)
+        Some((self.last_request? + QUIET_PERIOD).max(began + self.probe_interval * FAILED_PROBES))
     }
 }
 
@@ -142,6 +151,21 @@ mod tests {
     async fn requests_are_accepted_while_a_load_balancer_sends_them_but_not_for_ever() {
         for (is_probed, busy, expected) in [(false, 5, 0), (true, 0, 2), (true, 5, 7), (true, 60, 9)] {
             assert_eq!(closes_after(is_probed, busy).await, expected, "{is_probed} {busy}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_with_rare_requests_waits_for_three_checks_but_one_without_any_does_not() {
+        for (has_served, expected) in [(true, 15), (false, 0)] {
+            let requests = OpenRequests::default();
+            assert!(!has_served || requests.note_request());
+            for seconds in [5, 5, 0] {
+                sleep(Duration::from_secs(seconds)).await;
+                requests.check_ready().unwrap();
+            }
+            let began = Instant::now();
+            requests.shut_down(Duration::from_secs(97)).await;
+            assert_eq!(began.elapsed().as_secs(), expected);
         }
     }
 

@@ -11,7 +11,7 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header},
     response::{IntoResponse as _, Response},
 };
-use futures_util::stream;
+use futures_util::{TryStreamExt as _, stream};
 use tenure_control::store_entry::Desired;
 use tenure_document::{flow::spec::Sink, id::FlowId};
 use tenure_pipeline::outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody};
@@ -82,7 +82,12 @@ pub(crate) async fn read(
                 Holder::At(api) => Remote { endpoint: Arc::clone(&endpoint), id: id.clone(), api }.relay(request).await,
             };
             if let Some(response) = response {
-                return Ok(response);
+                let closed = endpoint.settings.health.requests.closed();
+                return Ok(if response.status().is_success() {
+                    response.map(|it| until(closed, it))
+                } else {
+                    response
+                });
             }
         }
         if began.elapsed() >= HOLDER_TIMEOUT {
@@ -91,6 +96,17 @@ pub(crate) async fn read(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Aborts a feed when the port closes. A shutdown must not wait for a feed, which may be endless and can resume elsewhere.
+fn until(closed: impl Future<Output = ()> + Send + 'static, feed: Body) -> Body {
+    Body::from_stream(stream::try_unfold((feed.into_data_stream(), Box::pin(closed)), |(mut feed, mut closed)| async {
+        tokio::select! {
+            biased;
+            () = &mut closed => Err(axum::Error::new("this server is shutting down")),
+            chunk = feed.try_next() => Ok(chunk?.map(|chunk| (chunk, (feed, closed)))),
+        }
+    }))
 }
 
 pub(crate) async fn read_forwarded(

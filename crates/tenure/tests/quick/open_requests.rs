@@ -3,6 +3,8 @@
 use rustix::process::Signal;
 use serde_json::json;
 use tenure_fleet::client::Api;
+use tenure_identity::http;
+use tenure_testbed::{port::free_address, upstream::Upstream};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -52,4 +54,17 @@ async fn a_director_answers_an_open_request_before_it_exits() {
     let response = finish_during_shutdown(all.fleet.api(0), head, &ad("s", "/x").to_string(), stop).await;
     assert!(response.starts_with("HTTP/1.1 20"), "{response}");
     assert!(process.end_within(TIMEOUT).await.unwrap().is_some_and(|status| status.success()));
+}
+
+#[tokio::test]
+async fn a_shutdown_does_not_wait_for_the_reader_of_an_endless_feed() {
+    let (data, upstream) = (free_address().to_string(), Upstream::sending(records([1])));
+    let mut node = Node::start_with(&[("TENURE_DATA_LISTEN", &data), ("TENURE_SHUTDOWN_TIMEOUT", "10m")], "").await;
+    let sink = json!({ "serve": { "token": { "env": "TOKEN" } } });
+    node.apply(&json!({ "id": "f", "source": upstream.tcp(), "codec": { "ndjson": {} }, "sink": sink })).await;
+    let request = http::plain().timeout(TIMEOUT).build().unwrap().get(format!("http://{data}/data/f"));
+    let mut response = request.bearer_auth(TOKEN).send().await.unwrap().error_for_status().unwrap();
+    assert!(response.chunk().await.unwrap().is_some());
+    node.signal(Signal::TERM);
+    assert!(!response.bytes().await.unwrap_err().is_timeout());
 }
