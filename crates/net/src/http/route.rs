@@ -96,6 +96,10 @@ impl Route {
         if !proxy.is_for_external_only {
             return Some(proxy);
         }
+        // Only an internal server may be reached without TLS. A failed lookup must not show its credentials to the proxy.
+        if !to.is_encrypted {
+            return None;
+        }
         let found = timeout(INTERNAL_LOOKUP_TIMEOUT, Box::pin(names::addresses(&to.address))).await;
         let mut found = found.into_iter().flatten().flatten();
         (!found.any(|address| self.reach.is_internal(address.ip()))).then_some(proxy)
