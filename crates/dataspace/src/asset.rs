@@ -114,6 +114,13 @@ impl Asset {
         check_supported(properties, &S3_PROPERTIES)?;
         let S3Address { folder, field, object } = S3Address::read(properties, &["objectName", "keyName"])?;
         let name = object.name.clone().ok_or_else(|| format!("{}objectName is missing", properties.place))?;
+        if object.keys.is_none() && properties.given("keyName")?.is_some_and(|key| key != name) {
+            return Err(format!(
+                "{}keyName names a secret in a vault, which this data plane does not read; set accessKeyId and \
+                 secretAccessKey, or remove keyName to use the node's AWS credentials",
+                properties.place
+            ));
+        }
         let address = DataAddress::of_s3(below(&folder, &name), field, object);
         let forwarded = Forwarded::default();
         Ok(Asset {

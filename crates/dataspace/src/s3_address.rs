@@ -8,7 +8,7 @@ use url::Url;
 
 use crate::message::{Message, local};
 
-const TYPE: &str = "AmazonS3";
+pub(crate) const S3_TYPE: &str = "AmazonS3";
 /// The properties that an asset may have.
 pub(crate) const S3_PROPERTIES: [&str; 10] = [
     "region",
@@ -46,7 +46,7 @@ impl S3Address {
     pub(crate) fn is_one(kind: Option<&str>, properties: &Message) -> bool {
         let mut kinds =
             kind.into_iter().chain(["type", "@type"].into_iter().filter_map(|it| properties.given(it).ok()?));
-        kinds.any(|kind| local(kind) == TYPE)
+        kinds.any(|kind| local(kind) == S3_TYPE)
             || properties.member("bucketName").is_some() && properties.member("baseUrl").is_none()
     }
 
@@ -108,6 +108,9 @@ fn keys(properties: &Message) -> Result<Option<S3Keys>, String> {
         (Some(access_key), Some(secret_key)) => {
             Ok(Some(S3Keys { access_key, secret_key, session_token: secret("sessionToken")? }))
         }
+        (None, None) if properties.member("secret").is_some_and(|it| it != "") => {
+            Err(format!("{}secret must be a JSON object with accessKeyId and secretAccessKey", properties.place))
+        }
         (None, None) => Ok(None),
         _ => Err(format!("{}accessKeyId and secretAccessKey must be set together", properties.place)),
     }
@@ -146,6 +149,7 @@ mod tests {
             ("objectName", "a/../../other"),
             ("endpointOverride", "https://h/?"),
             ("accessKeyId", "without its secret"),
+            ("secret", "not JSON"),
         ] {
             assert!(read(&json!({ name: value })).unwrap_err().contains(name), "{name}");
         }

@@ -50,9 +50,13 @@ pub fn error_code(status: u16, body: &[u8]) -> (String, bool) {
     let code = element(&String::from_utf8_lossy(body), "Code");
     let code = code.filter(|code| code.len() <= 50 && code.bytes().all(|byte| byte.is_ascii_alphabetic()));
     let code = code.unwrap_or_default();
-    // Nothing renews another party's keys.
-    let is_transient =
-        code != "ExpiredToken" && S3Failure::of_response(status, &code, "").is_some_and(|it| it.is_transient);
+    let is_transient = match code.as_str() {
+        // Nothing renews another party's keys.
+        "ExpiredToken" => false,
+        // The response to the request that completed the upload may have been lost.
+        "NoSuchUpload" => true,
+        _ => S3Failure::of_response(status, &code, "").is_some_and(|it| it.is_transient),
+    };
     (code, is_transient)
 }
 
