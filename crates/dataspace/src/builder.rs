@@ -4,7 +4,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use tenure_config::DpsConfig;
-use tenure_document::{flow::spec::Secret, release::Release};
+use tenure_document::flow::spec::Secret;
 use tenure_net::signatures::SigningKey;
 use tokio::{net::lookup_host, time::timeout};
 
@@ -22,8 +22,8 @@ pub(crate) trait Environment: Sync {
     /// Whether a node uses this port for its API or for its peers.
     fn is_node_port(&self, port: u16) -> bool;
 
-    /// Whether a live node runs a release before `release`.
-    fn has_node_before(&self, release: Release) -> bool;
+    /// Whether a live node runs the previous release.
+    fn has_older_node(&self) -> bool;
 
     /// Returns the addresses of a host, or `None` if they are unknown.
     fn resolve(&self, host: &str) -> impl Future<Output = Option<Vec<IpAddr>>> + Send;

@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 use tenure_control::transfer::{
-    CATENA_X_RELEASE,
     address::HTTP_PULL_PROFILE,
     gateway::{Gateway, Participants},
     profile::{Profile, TransferDirection},
@@ -42,8 +41,8 @@ impl<E: Environment> TransferBuilder<'_, E> {
             Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal, is_catena_x };
 
         let is_non_finite = asset.is_non_finite && direction == TransferDirection::Push;
-        if is_non_finite && self.environment.has_node_before(CATENA_X_RELEASE) {
-            return Err(format!("isNonFinite requires every node to run release {CATENA_X_RELEASE} or later"));
+        if is_non_finite && self.environment.has_older_node() {
+            return Err("isNonFinite is not supported until every node has been upgraded".to_owned());
         }
         let provided = ProvidedAsset {
             gateway: (direction == TransferDirection::Pull).then_some(gateway),
@@ -63,7 +62,7 @@ impl<E: Environment> TransferBuilder<'_, E> {
     /// Returns the participants of an `HttpData-PULL` transfer if its tokens expire. They do not during an upgrade, because
     /// the older servers would refuse them.
     async fn catena_x_participants(&self, request: &TransferRequest<'_>) -> Result<Option<Participants>, String> {
-        let expires = !self.config.tokens.permanent && !self.environment.has_node_before(CATENA_X_RELEASE);
+        let expires = !self.config.tokens.permanent && !self.environment.has_older_node();
         let Some(consumer) = request.consumer_did.as_deref().filter(|_| expires) else { return Ok(None) };
         let url = did::document_url(consumer, self.config.tokens.did_over_http);
         let url = url.ok_or("the consumer's did:web identifier is not valid")?;

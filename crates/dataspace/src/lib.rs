@@ -12,6 +12,7 @@ pub mod callback;
 mod calls;
 pub mod check;
 mod client;
+mod compat;
 mod control_planes;
 mod create;
 mod data_address;

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tenure_config::DpsConfig;
-use tenure_document::{flow::spec::Secret, release::Release};
+use tenure_document::flow::spec::Secret;
 use tenure_node::backend::TransferBackend;
 
 use crate::{
@@ -32,9 +32,8 @@ impl Environment for DataPlane {
         addresses.any(|address| address.ends_with(&end))
     }
 
-    fn has_node_before(&self, release: Release) -> bool {
-        let known = self.backend.read_model().snapshot();
-        known.records().nodes.values().any(|node| Release::of(&node.value.version) < release)
+    fn has_older_node(&self) -> bool {
+        crate::compat::has_older_node(self.backend.read_model().snapshot().records())
     }
 
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {

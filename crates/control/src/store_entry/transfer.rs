@@ -181,9 +181,14 @@ impl Flow {
         self.transfer.is_some() && self.document.source.finite && !matches!(self.document.sink, Sink::Serve(_))
     }
 
-    /// True if this flow's transfer fails at once because of `reason`, instead of being retried. A consumer that is
-    /// refused by its provider may still get a new token, or be resumed.
+    /// True if this flow is not retried after `reason`. Each retry of an upload would send the entire asset again.
     pub fn gives_up_after(&self, reason: &Reason) -> bool {
+        self.fails_at_once(reason) && self.document.is_upload()
+    }
+
+    /// True if this flow's transfer fails at once because of `reason`. A consumer that is refused by its provider may
+    /// still get a new token, or be resumed.
+    pub fn fails_at_once(&self, reason: &Reason) -> bool {
         let pulls = self.transfer.as_ref().is_some_and(|transfer| transfer.pulls);
         let may_get_access = pulls && reason.code == Code::SourceFailed && matches!(reason.status, Some(401 | 403));
         self.is_finite_transfer() && reason.is_final_refusal() && !may_get_access

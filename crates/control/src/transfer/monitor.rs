@@ -46,6 +46,9 @@ pub struct FlowObservation<'a> {
 pub struct TransferMonitor {
     fail_after: Duration,
     streaks: BTreeMap<FlowId, FailureStreak>,
+    /// The attempt that was refused, and the flow's number of restarts at that time. The holder's report outlives a
+    /// trigger for a moment, and must not count against the next push.
+    refusals: BTreeMap<FlowId, (Token, u64)>,
     is_idle: bool,
 }
 
@@ -65,7 +68,7 @@ struct FailureStreak {
 impl TransferMonitor {
     /// Creates a monitor that reports a transfer once it has kept failing for `fail_after`.
     pub fn new(fail_after: Duration) -> TransferMonitor {
-        TransferMonitor { fail_after, streaks: BTreeMap::new(), is_idle: true }
+        TransferMonitor { fail_after, streaks: BTreeMap::new(), refusals: BTreeMap::new(), is_idle: true }
     }
 
     /// Returns the updates that the flows' statuses call for. An update is returned again until the store shows it.
@@ -77,6 +80,7 @@ impl TransferMonitor {
     ) -> Vec<TransferUpdate> {
         let (mut before, mut updates) = (std::mem::take(&mut self.streaks), Vec::new());
         self.is_idle = true;
+        self.refusals.retain(|id, _| state.flows.get(id).is_some_and(|flow| flow.value.desired == Desired::Run));
         for (records, found) in FoundTransfer::all(state) {
             let (id, is_pending, may_fail) = (records.id, is_pending(&found), may_fail(&found));
             if !is_pending && !may_fail {
@@ -88,9 +92,11 @@ impl TransferMonitor {
             let flow = if is_pending && has_run(&found, seen) {
                 Some(ready(&found))
             } else {
-                let failure = seen.filter(|_| may_fail).and_then(|seen| {
-                    let refusal = seen.reason.filter(|reason| found.flow.gives_up_after(reason));
-                    refusal.or_else(|| self.lasting_failure(now, id, seen))
+                let failure = seen.filter(|_| may_fail).and_then(|seen| match seen.reason {
+                    Some(reason) if found.flow.fails_at_once(reason) => {
+                        self.is_current_refusal(id, seen.token, found.flow.restarts).then_some(reason)
+                    }
+                    Some(_) | None => self.lasting_failure(now, id, seen),
                 });
                 failure.map(|reason| failed(&found, reason))
             };
@@ -102,6 +108,12 @@ impl TransferMonitor {
     /// Returns true if no transfer depended on a status report at the last call of [`TransferMonitor::updates`].
     pub fn is_idle(&self) -> bool {
         self.is_idle
+    }
+
+    fn is_current_refusal(&mut self, id: &FlowId, attempt: Token, restarts: u64) -> bool {
+        let first = self.refusals.get(id).filter(|(token, _)| *token == attempt).map_or(restarts, |(_, first)| *first);
+        self.refusals.insert(id.clone(), (attempt, first));
+        first == restarts
     }
 
     /// Counts a failed attempt. Returns its error if the flow has failed without progress for too long.

@@ -26,7 +26,7 @@ pub use crate::store_entry::transfer::{TokenGrant, TokenRenewal};
 use crate::{
     cluster_state::ClusterState,
     flow_status::state::HolderStage,
-    store_entry::{Desired, Flow, transfer::compat::CATENA_X_RELEASE},
+    store_entry::{Desired, Flow, transfer::compat::lacks_catena_x},
 };
 
 /// Maximum time by which a token is renewed ahead of its expiry. A short-lived token is renewed after three quarters of
@@ -267,7 +267,7 @@ fn need(status: ReaderStatus) -> Need {
     match (status.stage, status.code) {
         (HolderStage::Stopping | HolderStage::Ended, _) => Need::Nothing,
         (_, Some(Code::SourceFailed)) => Need::Refused,
-        _ if status.release >= CATENA_X_RELEASE => Need::NextRequest,
+        _ if !lacks_catena_x(status.release) => Need::NextRequest,
         _ => Need::Nothing,
     }
 }

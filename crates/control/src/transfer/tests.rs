@@ -456,3 +456,19 @@ fn a_non_finite_transfer_stays_started_after_each_push_until_it_is_ended() {
         assert_eq!(decide(Records::find(&plane.state, &plane.id), &trigger), Err(Denial::NotIn(end)));
     }
 }
+
+#[test]
+fn the_refusal_of_one_push_does_not_count_against_the_next() {
+    let (mut plane, reason) =
+        (Plane::new(TransferApi::Dps), Reason::new(Code::SinkRefuses, "refused").with_status(400));
+    plane.push(AnswerWhen::Stored).unwrap();
+    let started = plane.flow().clone();
+    for (restarts, token, is_reported) in
+        [(0, Token::first(1, 1), true), (1, Token::first(1, 1), false), (1, Token::first(1, 2), true)]
+    {
+        plane.store(Flow { restarts, ..started.clone() });
+        let stage = HolderStage::Waiting;
+        let seen = FlowObservation { token, stage, reason: Some(&reason), position: None, has_committed: false };
+        assert_eq!(plane.monitor.updates(Moment(0), &plane.state, |_| Some(seen)).len(), usize::from(is_reported));
+    }
+}

@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_config::LocalDpsConfig;
-use tenure_document::{flow::spec::Secret, release::Release};
+use tenure_document::flow::spec::Secret;
 use tokio::sync::OnceCell;
 
 use crate::builder::{self, Environment};
@@ -53,7 +53,7 @@ impl Environment for LocalMachine<'_> {
         self.settings.is_some_and(|settings| settings.node_ports.contains(&port))
     }
 
-    fn has_node_before(&self, _: Release) -> bool {
+    fn has_older_node(&self) -> bool {
         false
     }
 

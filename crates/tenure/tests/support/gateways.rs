@@ -51,7 +51,8 @@ impl Gateways {
         Gateways::launch(&[program()], settings).await
     }
 
-    async fn launch(programs: &[PathBuf], settings: &str) -> Gateways {
+    /// Starts one server for each binary, whose `[dps]` table continues with `settings`.
+    pub(crate) async fn launch(programs: &[PathBuf], settings: &str) -> Gateways {
         let (dir, mut urls) = (TempDir::new().unwrap(), Vec::new());
         let (mut fleet, secrets) = (Fleet::new(&program(), dir.path()), dir.path().join("secrets"));
         fs::create_dir(&secrets).unwrap();

@@ -8,7 +8,12 @@ use super::Transfer;
 
 /// The first release whose nodes understand the tokens and the non-finite transfers of Catena-X, and keep a consumer's
 /// flow running when its token is replaced.
-pub const CATENA_X_RELEASE: Release = Release(0, 5, 0);
+const CATENA_X_RELEASE: Release = Release(0, 5, 0);
+
+/// True if a node of this release is too old for the transfers of Catena-X.
+pub fn lacks_catena_x(release: Release) -> bool {
+    release < CATENA_X_RELEASE
+}
 
 impl Transfer {
     /// Returns the oldest release that handles this transfer correctly. Any release can keep one that has ended.

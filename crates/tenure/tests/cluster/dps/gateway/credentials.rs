@@ -6,11 +6,12 @@ use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use rcgen::KeyPair;
 use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
 use serde_json::{Value, json};
+use tenure_control::transfer::address::{HTTP_PULL_PROFILE, HTTP_PUSH_PROFILE};
 
 use super::backend::Backend;
 use crate::support::{
     cluster::{TIMEOUT, until},
-    gateways::{Access, Gateways, start_message},
+    gateways::{Access, Gateways, push_message, start_message},
 };
 
 #[tokio::test]
@@ -93,4 +94,44 @@ async fn a_named_secret_is_sent_in_its_header_and_can_be_rotated() {
     assert_eq!(sent().await, (200, "first".to_owned()));
     gateways.put_secret("key", "second");
     until("the new secret is sent", TIMEOUT, async || sent().await == (200, "second".to_owned())).await;
+}
+
+#[tokio::test]
+async fn a_consumer_with_a_did_gets_the_address_of_catena_x_unless_tokens_are_permanent() {
+    let backend = Backend::start().await;
+    let mut start = start_message("t", backend.asset("/api", json!({})));
+    start["counterPartyId"] = "did:web:127.0.0.1%3A9".into();
+    for (settings, kind, expected) in [
+        ("", "https://w3id.org/idsa/v4.1/HTTP", [json!("300"), json!("us")]),
+        ("tokens.permanent = true", "HttpData-PULL", [Value::Null, Value::Null]),
+    ] {
+        let gateways = Gateways::with(settings).await;
+        let address = gateways.signal(0, "start", &start).await.1["dataAddress"].take();
+        let property = |name| {
+            let (name, mut all) = (
+                format!("https://w3id.org/tractusx/auth/{name}"),
+                address["endpointProperties"].as_array().unwrap().iter(),
+            );
+            all.find(|it| it["name"] == name).map_or(Value::Null, |it| it["value"].clone())
+        };
+        assert_eq!(
+            (&address["endpointType"], ["expiresIn", "refreshAudience"].map(property)),
+            (&json!(kind), expected)
+        );
+        assert_eq!(gateways.get(0, &gateways.started(0, &start).await, "").await.0, 200);
+    }
+}
+
+#[tokio::test]
+async fn the_built_in_standard_profiles_require_https() {
+    let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
+    let mut start = push_message("t", backend.asset("/api", json!({})), &json!({ "baseUrl": backend.url }));
+    (start["counterPartyId"], start["callbackAddress"]) = ("did:web:127.0.0.1%3A9".into(), backend.url.clone().into());
+    for (profile, words) in [(HTTP_PULL_PROFILE, "dps.url to start with https"), (HTTP_PUSH_PROFILE, "must be https")] {
+        start["profile"] = profile.into();
+        let (status, response) = gateways.signal(0, "start", &start).await;
+        assert!(status == 400 && response.to_string().contains(words), "{response}");
+    }
+    start["dataAddress"]["endpoint"] = backend.url.replace("http", "https").into();
+    gateways.start_push(&start).await;
 }
