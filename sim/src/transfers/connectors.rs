@@ -120,7 +120,7 @@ impl Receiver for Moody {
         Box::pin(async move {
             executor.sleep(net.leg(*machine, Place::Upstream).filter(|_| luck != 1).ok_or_else(lost)?).await;
             match luck {
-                2 => return Err(Reason::new(Code::SinkRefuses, "403").into()),
+                2 => return Err(Reason::new(Code::SinkRefuses, "403").with_status(403).into()),
                 3 => executor.sleep(Duration::from_secs(7)).await,
                 _ => (),
             }
