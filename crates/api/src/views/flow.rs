@@ -440,9 +440,11 @@ pub(crate) fn desired_name(desired: Desired) -> &'static str {
 }
 
 impl ReasonView {
-    /// Describes a reason of `flow`, with the remedy for that flow's sink.
+    /// Describes a reason of `flow`, with the remedy for that flow.
     pub(crate) fn of(reason: &Reason, flow: &ObservedFlow<'_>) -> ReasonView {
-        ReasonView { remedy: Some(flow.record.value.document.sink.remedy(reason.code)), ..reason.into() }
+        let flow = &flow.record.value;
+        let remedy = flow.transfer_remedy(reason).map_or_else(|| flow.document.sink.remedy(reason.code), str::to_owned);
+        ReasonView { remedy: Some(remedy), ..reason.into() }
     }
 
     /// Creates a reason from an API error, which has no title or remedy.

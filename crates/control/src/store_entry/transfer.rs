@@ -11,7 +11,7 @@ use tenure_document::{
     id::Revision,
 };
 
-use super::Flow;
+use super::{Desired, Flow};
 
 /// The states of a transfer, as defined by the Data Plane Signaling protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -192,6 +192,29 @@ impl Flow {
         let pulls = self.transfer.as_ref().is_some_and(|transfer| transfer.pulls);
         let may_get_access = pulls && reason.code == Code::SourceFailed && matches!(reason.status, Some(401 | 403));
         self.is_finite_transfer() && reason.is_final_refusal() && !may_get_access
+    }
+
+    /// Returns the remedy for a reason of a transfer's flow, if that of an ordinary flow does not apply.
+    pub fn transfer_remedy(&self, reason: &Reason) -> Option<&'static str> {
+        let transfer = self.transfer.as_ref()?;
+        Some(match reason.code {
+            Code::Completed if transfer.is_non_finite => {
+                "No action is needed. The transfer is still started, and a POST request to `/v1/dataflows/TRANSFER/trigger` \
+                 on the `dps.listen` port sends its asset again."
+            }
+            Code::Completed => "No action is needed. To get the data again, the consumer must request a new transfer.",
+            Code::NoReader if transfer.gateway.is_some() => {
+                "No action is needed unless the detail names a failure. The consumer reads through the gateway."
+            }
+            _ if self.desired == Desired::Terminated && transfer.failure.as_ref() == Some(reason) => {
+                "The transfer has failed, and is not retried. Fix the cause, and have the consumer request a new transfer."
+            }
+            _ if self.gives_up_after(reason) => {
+                "The flow does not retry after this response. Fix the cause and run `tenure flow restart ID`, or terminate \
+                 the transfer through the control plane."
+            }
+            _ => return None,
+        })
     }
 
     /// Returns how the gateways serve this flow, if it belongs to a transfer that they serve.

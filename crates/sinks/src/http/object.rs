@@ -160,7 +160,7 @@ impl Sender {
         let response = tokio::select! {
             response = connection.exchange(request, MAX_RESPONSE_BYTES) => response,
             what = progress.stalled(&*self.world) => {
-                return Err(unreachable(format!("the store at {address} {what} for {RECEIVER_TIMEOUT:?}")));
+                return Err(unreachable(format!("the S3 server at {address} {what} for {RECEIVER_TIMEOUT:?}")));
             }
         };
         let response = response.map_err(|error| unreachable(format!("{address}: {error}")))?;
@@ -170,7 +170,7 @@ impl Sender {
         }
         let (name, is_transient) = external::error_code(status.as_u16(), response.body());
         let code = if is_transient { Code::SinkUnreachable } else { Code::SinkRefuses };
-        let detail = format!("the store at {address} responded with {status} {name}");
+        let detail = format!("the S3 server at {address} responded with {status} {name}");
         Err(Reason::new(code, detail.trim_end()).with_status(status.as_u16()))
     }
 }

@@ -32,6 +32,8 @@ async fn a_push_fails_at_once_with_the_status_unless_a_retry_can_help() {
         assert!(notification.contains(words) && !notification.contains("127.0.0.1"), "{notification}");
         assert_eq!(partner.posts(id).len(), uploads, "{id}");
     }
+    let remedy = gateways.fleet.api(0).flow("dps.a").await.unwrap()["reason"]["remedy"].to_string();
+    assert!(remedy.contains("tenure flow restart"), "{remedy}");
     // The retries of the last two have taken longer than a retry of the first would.
     assert_eq!(["a", "b"].map(|id| partner.posts(id).len()), [1, 1]);
 }
@@ -45,7 +47,8 @@ async fn a_non_finite_push_is_sent_again_for_each_trigger_and_never_completes() 
         .await;
     for count in 1..=3 {
         assert_eq!(partner.gets("in", count).await.len(), count);
-        let is_idle = async || gateways.fleet.api(0).flow("dps.t").await.unwrap()["reason"]["code"] == "completed";
+        let is_idle =
+            async || gateways.fleet.api(0).flow("dps.t").await.unwrap()["reason"].to_string().contains("/trigger");
         until("the push has ended", TIMEOUT, is_idle).await;
         if count < 3 {
             assert_eq!(gateways.signal(0, "t/trigger", &json!({})).await.0, 204);
