@@ -4,6 +4,7 @@
 use std::{future::pending, io, pin::pin, sync::Arc};
 
 use axum::{Router, body::Body, http::StatusCode, response::IntoResponse, serve::Listener as _};
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tenure_api::{ApiSettings, health, listener::ApiListener, open_requests::closing, problem::Problem};
@@ -13,6 +14,12 @@ use tower::ServiceExt as _;
 use crate::gateway::{ConsumerConnection, PullGateway};
 
 const HEALTH_PATH: &str = "/healthz";
+
+/// When this server closes a connection.
+enum Closing {
+    AfterRequest,
+    Now,
+}
 
 /// Serves `gateway` and `router` on `port`. Never returns, but closes the port during a shutdown.
 pub(crate) async fn listen(
@@ -59,18 +66,21 @@ pub(crate) async fn listen(
         });
         tokio::spawn(async move {
             let mut connection = pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
-            let serve = async {
+            // The set polls a future only when that one is woken. Polling `closed` takes a lock that all connections share.
+            let ends = [
+                closed.map(|()| Closing::AfterRequest).left_future(),
+                watched.stopped().map(|()| Closing::Now).right_future(),
+            ];
+            let mut ends = FuturesUnordered::from_iter(ends);
+            loop {
                 tokio::select! {
                     biased;
-                    _ended = &mut connection => return,
-                    () = closed => connection.as_mut().graceful_shutdown(),
+                    _ended = &mut connection => break,
+                    Some(end) = ends.next() => match end {
+                        Closing::AfterRequest => connection.as_mut().graceful_shutdown(),
+                        Closing::Now => break,
+                    },
                 }
-                let _ended = connection.await;
-            };
-            tokio::select! {
-                biased;
-                () = serve => (),
-                () = watched.stopped() => (),
             }
             drop(open);
         });
