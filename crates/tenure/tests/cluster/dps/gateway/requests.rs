@@ -8,7 +8,7 @@ use reqwest::{Body, Method};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
 };
 
 use super::backend::{Backend, MIB};
@@ -135,6 +135,13 @@ async fn a_link_leads_to_the_gateway_and_the_headers_via_and_allow_are_sent() {
     assert_eq!(backend.header("via").unwrap(), "1.1 tenure");
     let refused = gateways.request(0, &access, Method::DELETE, "").send().await.unwrap();
     assert_eq!((refused.status().as_u16(), refused.headers()["allow"].to_str().unwrap()), (405, "GET, HEAD"));
+}
+
+#[tokio::test]
+async fn a_server_that_never_responds_causes_a_gateway_timeout() {
+    let (gateways, silent) = (Gateways::start(1).await, TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let access = gateways.pull(0, "t", json!({ "baseUrl": format!("http://{}", silent.local_addr().unwrap()) })).await;
+    assert_eq!(gateways.get(0, &access, "").await.0, 504);
 }
 
 #[tokio::test]
