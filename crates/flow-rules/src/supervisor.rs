@@ -60,9 +60,6 @@ pub enum Exit {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The flow was stopped because this node may have lost it. While its session is unconfirmed, a node polls the
-    /// fences of the flows that it keeps running. A poll found a higher fencing token or timed out.
-    OrphanEnded,
 }
 
 impl Exit {
@@ -144,10 +141,10 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         // A retry could succeed once the broker has reused the position for other messages, and would then skip some.
         Exit::Failed(reason) if reason.code == Code::PositionLost => Next::Park(reason),
         Exit::Failed(reason) => Next::Retry(reason),
-        Exit::Stopped | Exit::OrphanEnded if !of.stop_requested && of.live => {
+        Exit::Stopped if !of.stop_requested && of.live => {
             Next::Retry(Reason::new(Code::SourceClosed, "the pipeline stopped unexpectedly, without being asked to"))
         }
-        Exit::Stopped | Exit::OrphanEnded => Next::Over(None),
+        Exit::Stopped => Next::Over(None),
     }
 }
 
@@ -313,7 +310,6 @@ mod tests {
         assert_eq!(after(Exit::Regressed { stored: by }, &of), Next::Regressed { stored: by });
         let told = Circumstances { stop_requested: true, ..of };
         assert_eq!(after(Exit::Stopped, &told), Next::Over(None));
-        assert_eq!(after(Exit::OrphanEnded, &told), Next::Over(None));
     }
 
     #[test]

@@ -111,11 +111,6 @@ impl WatchHub {
         self.subscriptions.values_mut().for_each(|feed| feed.stalled = true);
     }
 
-    /// Returns the number of open watches.
-    pub fn watches(&self) -> usize {
-        self.subscriptions.len()
-    }
-
     fn feed(&mut self, changes: Vec<Change>) {
         let mut shares: BTreeMap<SubscriptionId, Vec<Change>> = BTreeMap::new();
         for change in changes {
@@ -266,7 +261,7 @@ mod tests {
         }
         assert_eq!(ready(&mut slow), Some(None));
         assert!(ready(&mut other).flatten().is_some());
-        assert_eq!(hub.watches(), 1);
+        assert_eq!(hub.subscriptions.len(), 1);
     }
 
     #[test]
@@ -299,7 +294,7 @@ mod tests {
         put(&mut state, "a", b"1");
         hub.publish(&state);
         hub.tick();
-        assert_eq!((hub.watches(), hub.index.by_prefix.len(), hub.index.lengths.len()), (0, 0, 0));
+        assert_eq!((hub.subscriptions.len(), hub.index.by_prefix.len(), hub.index.lengths.len()), (0, 0, 0));
     }
 
     #[test]

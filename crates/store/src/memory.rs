@@ -1,13 +1,9 @@
 //! The reference engine: an in-memory store with a manually advanced clock. Read this engine first.
 //!
-//! Time passes only in [`Memory::advance`], so a test or simulator decides when a lease expires. The engine can inject
-//! every fault that the contract allows.
+//! Time passes only in [`Memory::advance`], so a test or simulator decides when a lease expires. The engine can also
+//! simulate an outage, a lost response, and closed or stalled watches.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
@@ -23,20 +19,6 @@ use crate::{
 #[derive(Clone, Default)]
 pub struct Memory(Arc<Mutex<Inner>>);
 
-/// A fault to inject into a commit or a revoke.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum InjectedFault {
-    /// The commit is rejected: it returns [`Committed::Unavailable`] and is not applied.
-    Rejected,
-    /// The request is lost: the commit returns [`Committed::Unknown`] and is not applied.
-    LostRequest,
-    /// The response is lost: the commit returns [`Committed::Unknown`] but is applied.
-    LostResponse,
-    /// The request is delayed: the commit returns [`Committed::Unknown`] and is applied at the next
-    /// [`Memory::advance`].
-    Late,
-}
-
 #[derive(Default)]
 struct Inner {
     state: StoreState,
@@ -44,8 +26,7 @@ struct Inner {
     /// The simulated clock: the total time passed to `advance` so far.
     now: Duration,
     deadlines: BTreeMap<LeaseId, Duration>,
-    faults: VecDeque<InjectedFault>,
-    late: Vec<Command>,
+    loses_next_response: bool,
     down: bool,
 }
 
@@ -55,8 +36,8 @@ impl Memory {
         Memory::default()
     }
 
-    /// Advances the clock. Applies delayed commits, expires leases in deadline order, and sends the latest revision to
-    /// watches. No lease expires during an outage.
+    /// Advances the clock. Expires leases in deadline order, and sends the latest revision to watches. No lease expires
+    /// during an outage.
     pub fn advance(&self, time: Duration) {
         self.inner().advance(time);
     }
@@ -66,9 +47,9 @@ impl Memory {
         self.inner().now
     }
 
-    /// Injects a fault into the next commit. Repeated calls affect successive commits, in order.
-    pub fn fail_next(&self, fault: InjectedFault) {
-        self.inner().faults.push_back(fault);
+    /// Loses the response to the next commit or revoke, which is applied but returns [`Committed::Unknown`].
+    pub fn lose_next_response(&self) {
+        self.inner().loses_next_response = true;
     }
 
     /// Starts or ends an outage. An outage closes all watches, and makes every call fail as unavailable. Afterwards
@@ -132,16 +113,11 @@ impl Inner {
         if let Err(unavailable) = self.check() {
             return Committed::Unavailable(unavailable);
         }
-        let Some(fault) = self.faults.pop_front() else { return self.apply(command).committed() };
-        match fault {
-            InjectedFault::Rejected => {
-                return Committed::Unavailable(Unavailable { why: "commit rejected by an injected fault".into() });
-            }
-            InjectedFault::LostRequest => (),
-            InjectedFault::LostResponse => drop(self.apply(command)),
-            InjectedFault::Late => self.late.push(command),
+        let reply = self.apply(command);
+        if std::mem::take(&mut self.loses_next_response) {
+            return Committed::Unknown("no response because of an injected fault".into());
         }
-        Committed::Unknown(format!("no response because of an injected fault ({fault:?})"))
+        reply.committed()
     }
 
     fn grant(&mut self, ttl: Duration) -> Result<LeaseId, Unavailable> {
@@ -173,7 +149,7 @@ impl Inner {
         let mut over: Vec<_> = self.deadlines.iter().filter(|(_, until)| **until <= self.now).collect();
         over.sort_by_key(|(lease, until)| (**until, **lease));
         let expiries: Vec<Command> = over.into_iter().map(|(lease, _)| Command::Revoke(*lease)).collect();
-        for command in std::mem::take(&mut self.late).into_iter().chain(expiries) {
+        for command in expiries {
             drop(self.apply(command));
         }
         self.hub.tick();
@@ -183,7 +159,6 @@ impl Inner {
         self.hub.close_all();
         self.hub = WatchHub::default();
         self.deadlines.clear();
-        self.late.clear();
         self.state = backup;
     }
 
@@ -252,23 +227,6 @@ mod tests {
 
     fn has(memory: &Memory, key: &str) -> bool {
         memory.state().get(key).is_some()
-    }
-
-    #[test]
-    fn each_injected_fault_has_the_expected_response_and_effect() {
-        let memory = Memory::new();
-        [InjectedFault::Rejected, InjectedFault::LostRequest, InjectedFault::LostResponse, InjectedFault::Late]
-            .iter()
-            .for_each(|f| memory.fail_next(*f));
-        assert!(matches!(put(&memory, "turned"), Committed::Unavailable(_)));
-        assert!(matches!(put(&memory, "lost request"), Committed::Unknown(_)));
-        assert!(matches!(put(&memory, "lost answer"), Committed::Unknown(_)));
-        assert!(matches!(put(&memory, "late"), Committed::Unknown(_)));
-        assert_eq!(put(&memory, "well"), Committed::Done(Revision(2)));
-        let there = |key| has(&memory, key);
-        assert_eq!(["turned", "lost request", "lost answer", "late"].map(there), [false, false, true, false]);
-        memory.advance(Duration::ZERO);
-        assert!(has(&memory, "late"));
     }
 
     #[test]

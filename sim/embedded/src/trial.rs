@@ -2,9 +2,7 @@
 
 use std::thread;
 
-use crate::{
-    chaos::Drawn, clock::Time, coverage::Coverage, entropy, history::History, invariant::Violation, panics, trace,
-};
+use crate::{chaos::Drawn, coverage::Coverage, entropy, history::History, invariant::Violation, panics, trace};
 
 /// The definition of a simulator.
 #[derive(Clone, Copy, Debug)]
@@ -137,17 +135,16 @@ impl Trial {
     pub fn healing_ms(&self) -> Option<u64> {
         Some(self.history.healed?.ms() - self.history.peace?.ms())
     }
-
-    /// Returns the simulated duration of the run, up to its last event.
-    pub fn lasted(&self) -> Time {
-        self.history.lines.last().map_or(Time::default(), |(at, _)| *at)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{SIMULATION, clock::Pulse, host::Host};
+    use crate::{
+        SIMULATION,
+        clock::{Pulse, Time},
+        host::Host,
+    };
 
     #[test]
     fn a_panic_in_a_simulated_task_is_a_violation() {

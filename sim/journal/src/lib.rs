@@ -71,8 +71,6 @@ use tenure_sim_embedded::{
     trial::Simulation,
 };
 
-pub use loss::SENTENCES;
-pub use outage::SENTENCE;
 pub use server::SILENCE_MS;
 pub use world::HEALS_MS;
 

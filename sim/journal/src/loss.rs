@@ -18,18 +18,6 @@ use crate::{
 /// After a data loss, revisions and lease IDs jump by more than this, which is more than a run ever issues.
 const LEAP: u64 = MAX_IDS_PER_SECOND / 2;
 
-/// The name and rule of each invariant that this module adds to those of the embedded store simulator.
-pub const SENTENCES: [(&str, &str); 5] = [
-    ("notices", "Whoever knew a commit that the database has forgotten answers nothing before it has noticed."),
-    ("silence", "After a loss nobody is served before a whole silence has passed since the last answer from before."),
-    (
-        "twice",
-        "No revision and no lease is given out twice, where anybody lives who knows of the first time and has been heard.",
-    ),
-    ("over", "A lease from before a loss is never alive after it, and nothing is tied to it."),
-    ("reasons", "No history is declared lost that the database has not forgotten."),
-];
-
 type Check = fn(&History) -> Vec<String>;
 
 const CHECKS: [(&str, Check); 5] =
@@ -58,6 +46,8 @@ fn served(history: &History) -> impl Iterator<Item = (&Op, Time)> {
 }
 
 /// Checks that the entry on which each response was based was in the log at some time between request and response.
+///
+/// Invariant: Whoever knew a commit that the database has forgotten answers nothing before it has noticed.
 fn notices(history: &History) -> Vec<String> {
     let ends = history.courses.iter().skip(1).map(|next| next.began).chain([Time(u64::MAX)]);
     let courses: Vec<(&Course, Time)> = history.courses.iter().zip(ends).collect();
@@ -74,6 +64,8 @@ fn notices(history: &History) -> Vec<String> {
 
 /// Checks that the first response after each data loss came only after the full waiting period. Such a response is
 /// recognised by the jump in its revision.
+///
+/// Invariant: After a loss nobody is served before a whole silence has passed since the last answer from before.
 fn silence(history: &History) -> Vec<String> {
     let shown: Vec<(&Op, Time, Revision)> =
         served(history).filter_map(|(op, at)| Some((op, at, op.shows()?))).collect();
@@ -103,6 +95,9 @@ fn silence(history: &History) -> Vec<String> {
 
 /// Checks that no revision or lease ID is issued twice. A duplicate is allowed only if it was issued in a later
 /// timeline in which the servers could not know of the earlier one.
+///
+/// Invariant: No revision and no lease is given out twice, where anybody lives who knows of the first time and has been
+/// heard.
 fn twice(history: &History) -> Vec<String> {
     let mut given: BTreeMap<(bool, u64), Vec<(&Op, Time)>> = BTreeMap::new();
     for op in &history.ops {
@@ -156,6 +151,7 @@ fn is_forgotten_by_all(history: &History, number: u64, from: Time, to: Time) -> 
     })
 }
 
+/// Invariant: A lease from before a loss is never alive after it, and nothing is tied to it.
 fn over(history: &History) -> Vec<String> {
     let is_over = |lease: LeaseId, at: Revision| lease.0 + LEAP < at.0;
     let mut found = Vec::new();
@@ -176,6 +172,7 @@ fn over(history: &History) -> Vec<String> {
     found
 }
 
+/// Invariant: No history is declared lost that the database has not forgotten.
 fn reasons(history: &History) -> Vec<String> {
     let leapt = history.reached.iter().find(|(_, reached)| reached.values().any(|reached| reached.revision.0 > LEAP));
     let known = leapt.filter(|_| history.courses.len() == 1);

@@ -9,12 +9,10 @@ use tenure_sim_embedded::{
 
 use crate::fault::Fault;
 
-/// The rule of the invariant `outages`.
-pub const SENTENCE: &str = "A lease that was alive when the database went away has its full time when it is back.";
-
 /// The servers may not notice an outage that is shorter than this.
 const NOTICED_MS: u64 = 1_500;
 
+/// Invariant: A lease that was alive when the database went away has its full time when it is back.
 pub(crate) fn judge(past: &History, ledger: &Ledger) -> Vec<Violation> {
     // A server that is paused together with its clock cannot notice an outage.
     if past.counts.contains_key(&Fault::Pause.name()) {

@@ -65,7 +65,7 @@ impl InterruptionTracker {
             Exit::Finished => completed(now),
             Exit::Stopped if matches!(self.0, Reading::Stopping(_)) => return,
             Exit::Stopped => requested(now, ran, wanted),
-            Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded => {
+            Exit::Fenced { .. } | Exit::Regressed { .. } => {
                 Interruption::failure(&Reason::new(Code::Fenced, "the node lost the right to write to the sink"), None)
             }
         };

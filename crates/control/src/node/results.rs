@@ -316,7 +316,7 @@ fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
         Exit::Failed(reason) => {
             matches!(reason.code, Code::SourceUnreachable | Code::SourceClosed | Code::SourceFailed | Code::SourceEnded)
         }
-        Exit::OrphanEnded | Exit::Fenced { .. } | Exit::Regressed { .. } => false,
+        Exit::Fenced { .. } | Exit::Regressed { .. } => false,
     }
 }
 

@@ -172,8 +172,6 @@ impl FeedServer {
             end,
             feeds: self.shared.feeds.len(),
             sent: self.sent(),
-            read_now: ledger.read_now().len(),
-            never_read: ledger.never_read().len(),
             gaps: ledger.gaps(end),
             overlaps: ledger.overlaps(end),
         }
@@ -204,10 +202,6 @@ pub struct FeedReport {
     pub feeds: usize,
     /// Total number of records produced.
     pub sent: u64,
-    /// Number of feeds that currently have a reader.
-    pub read_now: usize,
-    /// Number of feeds that have never had a reader.
-    pub never_read: usize,
     /// Every period in which no client was reading a feed. The time before a feed's first client connected is not
     /// included.
     pub gaps: Vec<ReaderGap>,

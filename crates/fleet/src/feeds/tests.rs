@@ -94,7 +94,7 @@ fn the_connection_log_records_when_each_reader_subscribes_and_disconnects() {
     let server = server(2, 50.0);
     let first = subscribe(&server, "f000", "");
     eventually("the reader is seen", || server.read_now() == 1);
-    assert_eq!(server.report().never_read, 1);
+    assert_eq!(server.ledger().never_read().len(), 1);
     drop(first);
     eventually("the disconnect is seen", || server.read_now() == 0);
     std::thread::sleep(Duration::from_millis(60));
@@ -175,7 +175,7 @@ fn a_feed_set_to_refuse_readers_closes_the_connection_without_sending_data() {
     server.misbehave(0, FeedBehaviour::Refuse);
     let mut stream = subscribe(&server, "f000", "");
     assert!(!matches!(stream.read(&mut [0; 10]), Ok(n) if n > 0));
-    assert_eq!(server.report().never_read, 1);
+    assert_eq!(server.ledger().never_read().len(), 1);
 }
 
 #[test]

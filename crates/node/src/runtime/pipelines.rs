@@ -226,7 +226,7 @@ impl Pipelines {
             }
         }
         match &exit {
-            Exit::Stopped | Exit::OrphanEnded => (),
+            Exit::Stopped => (),
             Exit::Finished => info!(%flow, %token, "flow reached the end of its finite feed"),
             Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => {
                 info!(%flow, %token, %reason, "upstream ended the feed; not reconnecting until the flow is restarted")

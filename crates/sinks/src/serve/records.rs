@@ -59,7 +59,7 @@ impl ServeSink {
                 None => Ok(()),
             },
             Exit::Failed(reason) => Err(reason),
-            Exit::Stopped | Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded => {
+            Exit::Stopped | Exit::Fenced { .. } | Exit::Regressed { .. } => {
                 Err(Reason::new(Code::SourceClosed, "the pipeline stopped unexpectedly, without being asked to"))
             }
         }

@@ -14,7 +14,7 @@ use futures_util::{
 use tenure_store::{
     Change, Committed, Guard, Key, LeaseId, Op, Renewal, Revision, Snapshot, Store, Txn, Unavailable, Watch,
     contract::{Bench, CONTRACT_TESTS},
-    memory::{InjectedFault, Memory},
+    memory::Memory,
 };
 
 type Batch = Vec<Change>;
@@ -541,6 +541,6 @@ impl Bench for Flawed {
     }
 
     fn lose_next_response(&self) {
-        self.memory.fail_next(InjectedFault::LostResponse);
+        self.memory.lose_next_response();
     }
 }

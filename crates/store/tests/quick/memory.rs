@@ -3,11 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_store::{
-    Store,
-    contract::Bench,
-    memory::{InjectedFault, Memory},
-};
+use tenure_store::{Store, contract::Bench, memory::Memory};
 
 struct MemoryBench(Memory);
 
@@ -35,7 +31,7 @@ impl Bench for MemoryBench {
     }
 
     fn lose_next_response(&self) {
-        self.0.fail_next(InjectedFault::LostResponse);
+        self.0.lose_next_response();
     }
 }
 

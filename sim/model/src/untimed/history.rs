@@ -111,11 +111,6 @@ impl History {
         self.broken
     }
 
-    /// How many batches are durable.
-    pub fn commits(&self) -> u64 {
-        self.seq
-    }
-
     fn claim(&mut self, claim: Claim, holds: bool) {
         if !holds && self.broken.is_none() {
             self.broken = Some(claim);

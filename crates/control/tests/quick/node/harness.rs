@@ -607,7 +607,6 @@ fn leaving_to(to: &str) -> Phase {
 fn exit(how: &[&str]) -> Exit {
     match how {
         ["stopped"] => Exit::Stopped,
-        ["orphan"] => Exit::OrphanEnded,
         ["failed", code] => Exit::Failed(reason(code)),
         ["fenced", "by", token] => Exit::Fenced { by: parsed_token(token) },
         ["regressed", "to", token] => Exit::Regressed { stored: parsed_token(token) },

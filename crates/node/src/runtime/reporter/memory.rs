@@ -28,7 +28,7 @@ impl EndedRun {
             Some(Exit::Failed(reason)) => {
                 !reason.code.is_of_sink() && !matches!(reason.code, Code::Panicked | Code::LeaseDoubtful)
             }
-            Some(Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded) | None => false,
+            Some(Exit::Fenced { .. } | Exit::Regressed { .. }) | None => false,
         };
         let is_final = are_writes_confirmed && gauge.writing.elapsed(Moment(0)).is_none();
         let facts = RunFacts { is_final, ..run_facts(gauge) };
