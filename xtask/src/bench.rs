@@ -11,8 +11,6 @@ use crate::{
 enum Need {
     /// An optimised binary of the release with this version.
     Release(&'static str),
-    /// Like `Release`, but the benchmark runs without the release if this clone lacks its commit.
-    ReleaseIfAvailable(&'static str),
     /// MongoDB, which is installed if necessary.
     MongoDb,
     /// MongoDB and MySQL, if they are already installed. Otherwise the benchmark reports what it leaves out.
@@ -41,7 +39,7 @@ const GOAL_REFERENCE: Need = Need::Release("0.3.0");
 
 const BENCHMARKS: &[(&str, &[Need])] = &[
     ("slow_feeds", &[REFERENCE, GOAL_REFERENCE, Need::DatabasesIfInstalled, Need::Script]),
-    ("many_tables", &[REFERENCE, Need::ReleaseIfAvailable("0.1.0")]),
+    ("many_tables", &[REFERENCE]),
     ("database_faults", &[REFERENCE]),
     ("large_fleet", &[REFERENCE]),
     ("copy", &[REFERENCE]),
@@ -104,9 +102,6 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
     for need in needs {
         match need {
             Need::Release(version) => versions.push(*version),
-            Need::ReleaseIfAvailable(version) => {
-                versions.extend(released::named(version)?.is_available(Profile::Release).then_some(version));
-            }
             Need::MongoDb => programs.push((mongodb::VARIABLE.to_owned(), mongodb::program()?)),
             Need::DatabasesIfInstalled => {
                 programs.extend(mongodb::installed().map(|path| (mongodb::VARIABLE.to_owned(), path)));

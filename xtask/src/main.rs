@@ -61,8 +61,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask catalog  take a catalog of 2,000 PostgreSQL rows on three nodes through every kind of change, then again
                        with the coordinator killed at each step; prints each command and its output
   cargo xtask continuity
-                       print what live feeds lose in each mode and in ten kinds of event, beside release 0.3.0; name
-                       `deployments`, `faults` or `cost` to run that test at its full size instead
+                       print what live feeds lose in each mode and in ten kinds of event; name `deployments`, `faults`
+                       or `cost` to run that test at its full size instead
   cargo xtask conformance
                        run the official test kit of Data Plane Signaling, and transfers with EDC 0.18; downloads both
                        with Maven, and fails if either one is not available
@@ -210,12 +210,7 @@ fn continuity(module: &str) -> Result<(), Failed> {
     }
     debian::require(&[debian::POSTGRESQL])?;
     steps::check_open_files_limit();
-    let release = released::named("0.3.0")?;
-    let variable = release.variable();
-    let program = (module == "table").then(|| release.program(Profile::Unoptimised)).transpose()?;
-    let mut env = vec![("TENURE_TEST_LONG", "1")];
-    env.extend(program.as_deref().map(|program| (variable.as_str(), program)));
-    tiers::show("live feeds", &format!("live::continuity::{module}::"), &env)
+    tiers::show("live feeds", &format!("live::continuity::{module}::"), &[("TENURE_TEST_LONG", "1")])
 }
 
 fn catalog() -> Result<(), Failed> {

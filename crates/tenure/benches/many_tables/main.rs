@@ -16,7 +16,6 @@
 //! - `TENURE_BENCH_RATE`: the records per second of each feed. The default is 50.
 //! - `TENURE_BENCH_ROUND_TRIP_MS`: the time that the proxy adds to a round trip. The default is 10.
 //! - `TENURE_BENCH_SECONDS`: the length of each run. The default is 12.
-//! - `TENURE_RELEASE_0_1_0`: if this names a binary, release 0.1.0 is measured too.
 
 #[path = "../harness/mod.rs"]
 mod harness;
@@ -72,7 +71,7 @@ async fn main() {
         round_trip: Duration::from_millis(setting("TENURE_BENCH_ROUND_TRIP_MS", 10) as u64),
         period: harness::period(12),
     };
-    let contestants = Contestant::all(&["0.1.0"]);
+    let contestants = Contestant::all(&[]);
     let mut database = SinkDatabase::new(Postgres::start_with_defaults()).await;
     let round_trip = measure_round_trip(&database, shape.round_trip).await;
     let title = format!("{feeds} feeds of {rate} records per second, a table each, {round_trip:.1} ms from PostgreSQL");

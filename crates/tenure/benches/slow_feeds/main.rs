@@ -89,7 +89,6 @@ const GOALS: &[(&str, Goal)] = &[
     (DATABASE_CPU, Goal::MaxRatio(4.0, BASELINE)),
     (WAL, Goal::MaxRatio(2.7, BASELINE)),
     (NODE_CPU, Goal::MaxRatio(1.0, GOAL_RELEASE)),
-    (NODE_CPU, Goal::MaxRatio(0.4, "0.2.0")),
     (MEMORY, Goal::Max(8.0)),
     (TAIL_LATENCY, Goal::Max(250.0)),
 ];
@@ -165,11 +164,7 @@ async fn compare_shapes() {
                     println!("\nMySQL is left out; install it with `cargo xtask mysql`")
                 }
                 #[cfg(feature = "mysql")]
-                "mysql" => {
-                    let mut with_sink = contestants.clone();
-                    with_sink.retain(|it| !["0.1.0", "0.2.0"].contains(&it.name.as_str()));
-                    compare(harness::mysql::MySql::start().await, &plan, &with_sink, &[]).await;
-                }
+                "mysql" => compare(harness::mysql::MySql::start().await, &plan, &contestants, &[]).await,
                 _ => println!("\n{shape} is left out, because this build lacks the cargo feature of that name"),
             }
         }

@@ -5,16 +5,15 @@ use tenure_fleet::{
     documents::TABLE,
     feeds::{FeedBehaviour, FeedPlan},
 };
-use tenure_testbed::size::setting;
 
 use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 /// The table takes at least a millisecond for each row, so a batch of this size would store nothing for ten seconds.
 const MAX_BATCH_ROWS: i64 = 10_000;
+const BACKLOG_ROWS: i64 = 12_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_keeps_storing_rows_steadily_when_its_database_is_slow() {
-    let backlog = setting("TENURE_TEST_BACKLOG", 12_000) as i64;
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
     bed.run_feeds(0..1).await;
     let database = bed.database().await;
@@ -29,7 +28,7 @@ async fn a_flow_keeps_storing_rows_steadily_when_its_database_is_slow() {
     };
     bed.server.misbehave(0, FeedBehaviour::Flood);
     let mut rows = count().await;
-    let goal = rows + backlog;
+    let goal = rows + BACKLOG_ROWS;
     while rows < goal {
         until("more rows are stored", TIMEOUT, || async { count().await > rows }).await;
         rows = count().await;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::json;
-use tenure_testbed::size::{setting, size};
+use tenure_testbed::size::size;
 use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan};
@@ -41,8 +41,8 @@ fn memory_mib(live: &mut LiveBed, label: &str) -> [u64; 3] {
 }
 
 async fn survive_outage(is_store_in_database: bool) {
-    let feeds = setting("TENURE_TEST_FEEDS", size(30, 1000));
-    let outage = Duration::from_secs(setting("TENURE_TEST_OUTAGE_SECONDS", size(10, 600)) as u64);
+    let feeds = size(30, 1000);
+    let outage = Duration::from_secs(size(10, 600) as u64);
     let plan = LivePlan { roles: &["all"; 3], feeds, is_store_in_database, ..LivePlan::default() };
     let mut live = LiveBed::without_flows(plan).await;
     live.sql("CREATE INDEX ON trades (feed, seq)");

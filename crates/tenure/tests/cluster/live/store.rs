@@ -12,7 +12,7 @@ use std::{
 
 use reqwest::Method;
 use rustix::process::Signal;
-use tenure_testbed::{proxy::FaultProxy, size::setting};
+use tenure_testbed::proxy::FaultProxy;
 use tokio::time::sleep;
 
 use super::{LiveBed, LivePlan};
@@ -20,6 +20,7 @@ use crate::support::cluster::{LONG_SESSIONS, OBSERVATION_PERIOD, TIMEOUT, TTL, p
 
 const FEEDS: usize = 6;
 const RATE: f64 = 5.0;
+const OUTAGE_PERIOD: Duration = Duration::from_secs(25);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How much later than the first node the others reach the database again.
 const LAG: Duration = TTL.saturating_mul(2);
@@ -27,10 +28,6 @@ const LAG: Duration = TTL.saturating_mul(2);
 const COMPOSE: &str = include_str!("../../../../../deploy/compose/compose.yaml");
 const ECS: &str = include_str!("../../../../../deploy/ecs/tenure.yaml");
 const HELM: &str = include_str!("../../../../../deploy/helm/tenure/templates/statefulset.yaml");
-
-fn outage_period() -> Duration {
-    Duration::from_secs(setting("TENURE_TEST_OUTAGE_SECONDS", 25) as u64)
-}
 
 /// One node's network route to PostgreSQL.
 struct Route {
@@ -136,7 +133,7 @@ async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_is_sto
     let (mut live, routes) = start_with_routes(&["all", "all", "worker"], &[], true).await;
     let before = holders(&mut live).await;
     live.bed.postgres.stop();
-    assert_healthy_for(&mut live, outage_period()).await;
+    assert_healthy_for(&mut live, OUTAGE_PERIOD).await;
     for node in live.bed.fleet.all() {
         let ready = live.bed.fleet.api(node).call(Method::GET, "/readyz", None).await;
         assert!(ready.is_err(), "a deployment must not continue without the store");
@@ -152,7 +149,7 @@ async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_hangs(
     let (mut live, routes) = start_with_routes(&["all", "all", "worker"], &[], true).await;
     let before = holders(&mut live).await;
     routes.iter().for_each(Route::hang);
-    assert_healthy_for(&mut live, outage_period()).await;
+    assert_healthy_for(&mut live, OUTAGE_PERIOD).await;
     routes[0].restore();
     finish_late(&mut live, &routes, "store and sink hung").await;
     assert_eq!(holders(&mut live).await, before);

@@ -12,7 +12,6 @@ use std::{
 
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
-use tenure_testbed::size::setting;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::watch,
@@ -95,7 +94,7 @@ impl Host {
 /// Disconnects all flows, with an optional `connection-limits` setting on the node. Returns the number of refused
 /// connections.
 async fn come_back(limit: Option<&str>, dir: &Path) -> u64 {
-    let flows = setting("TENURE_TEST_CROWD", 100) as u64;
+    let flows: u64 = 100;
     let (port, host) = Host::open().await;
     let config = dir.join(format!("{port}.toml"));
     let limits: BTreeMap<&str, &str> = limit.into_iter().map(|limit| ("127.0.0.1", limit)).collect();

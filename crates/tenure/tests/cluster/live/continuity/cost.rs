@@ -16,7 +16,7 @@ use std::{
 
 use tenure_testbed::{
     proxy::{FaultProxy, Towards},
-    size::{setting, size},
+    size::size,
 };
 use tokio::time::sleep;
 
@@ -46,9 +46,9 @@ fn traffic_of(port: u16) -> BTreeMap<String, u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_uses_at_most_half_as_much_cpu_as_the_holder() {
-    let variants = Variant::each(&[Mode::Standby], setting("TENURE_TEST_FEEDS", size(4, 100)) / 2);
+    let variants = Variant::each(&[Mode::Standby], size(4, 100) / 2);
     // The long form outlasts the default window, so that it includes the cost of discarding old records.
-    let period = Duration::from_secs(setting("TENURE_TEST_SECONDS", size(3, 120)) as u64);
+    let period = Duration::from_secs(size(3, 120) as u64);
     let mut bed = ContinuityBed::without_flows(&["server", "worker"], variants, RATE).await;
     let sent = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&sent);

@@ -2,15 +2,15 @@
 
 use std::time::Instant;
 
-use tenure_testbed::size::{setting, size};
+use tenure_testbed::size::size;
 
 use super::{ContinuityBed, Mode, Variant};
 use crate::support::cluster::figure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_in_overlap_mode_lose_no_records_during_rolling_deployments() {
-    let variants = Variant::each(&[Mode::Overlap], setting("TENURE_TEST_FEEDS", size(12, 1000)) / 2);
-    let deployments = setting("TENURE_TEST_DEPLOYMENTS", size(1, 20));
+    let variants = Variant::each(&[Mode::Overlap], size(12, 1000) / 2);
+    let deployments = size(1, 20);
     let mut bed = ContinuityBed::start(&["all"; 3], variants, size(5, 1) as f64).await;
     let (start, mut shutdowns) = (Instant::now(), Vec::new());
     // Like an orchestrator, this waits only for readiness, so nodes also stop while flows are moving to them.

@@ -2,15 +2,15 @@
 
 use std::time::Instant;
 
-use tenure_testbed::size::{setting, size};
+use tenure_testbed::size::size;
 
 use super::{ContinuityBed, Losses, Mode, Variant};
 use crate::support::cluster::figure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_with_a_standby_lose_no_records_when_nodes_or_connections_fail() {
-    let variants = Variant::each(&[Mode::Standby], setting("TENURE_TEST_FEEDS", size(8, 300)) / 2);
-    let faults = setting("TENURE_TEST_FAULTS", size(3, 100));
+    let variants = Variant::each(&[Mode::Standby], size(8, 300) / 2);
+    let faults = size(3, 100);
     let mut bed = ContinuityBed::start(&["all"; 3], variants, size(5, 2) as f64).await;
     let start = Instant::now();
     for fault in 0..faults {

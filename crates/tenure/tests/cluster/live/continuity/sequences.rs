@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use tenure_testbed::{
     live_feeds::{LiveFeedRules, RecordContent},
-    size::{setting, size},
+    size::size,
 };
 
 use super::{
@@ -67,7 +67,7 @@ async fn assert_table_equals_feeds(bed: &mut ContinuityBed, unsent: &[u64], situ
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_keeps_the_count_of_repeated_lines_through_kills_freezes_and_deployments() {
     let (mut bed, unsent) = start_with_repeated_lines(Mode::Standby).await;
-    let (events, last_feed) = (setting("TENURE_TEST_FAULTS", size(3, 50)), bed.variants.len() - 1);
+    let (events, last_feed) = (size(3, 50), bed.variants.len() - 1);
     for event in 0..events {
         // The last two feeds repeat their lines.
         let holder = bed.holder_of(last_feed - event % 2).await;

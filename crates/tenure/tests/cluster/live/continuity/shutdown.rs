@@ -8,7 +8,7 @@ use std::{
 };
 
 use rustix::process::Signal;
-use tenure_testbed::size::{setting, size};
+use tenure_testbed::size::size;
 use tokio::time::sleep;
 
 use super::{
@@ -77,7 +77,7 @@ async fn wait_for_exits(bed: &mut ContinuityBed, nodes: &[usize], signalled: Ins
 }
 
 fn flows() -> usize {
-    setting("TENURE_TEST_FEEDS", size(6, 75))
+    size(6, 75)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

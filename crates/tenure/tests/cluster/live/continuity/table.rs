@@ -1,21 +1,16 @@
-//! Prints what each kind of live flow loses in each kind of event, beside release 0.3.0. `cargo xtask continuity` runs
-//! the long form.
+//! Prints what each kind of live flow loses in each kind of event. `cargo xtask continuity` runs the long form.
 //!
 //! The test fails if a mode of `continuity` loses a record in an event that it covers. `TENURE_TEST_PROGRAM` names
-//! another binary to measure, and `TENURE_TEST_FEEDS` changes the number of feeds.
+//! another binary to measure.
 
-use std::{
-    path::{Path, PathBuf},
-    thread,
-    time::Duration,
-};
+use std::time::Duration;
 
 use serde_json::json;
-use tenure_testbed::size::{setting, size};
-use tokio::{runtime::Handle, time::sleep};
+use tenure_testbed::size::size;
+use tokio::time::sleep;
 
 use super::{ContinuityBed, Losses, Mode, Variant};
-use crate::support::cluster::{figure, program, released};
+use crate::support::cluster::figure;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
@@ -46,12 +41,11 @@ const EVENTS: [(Event, &str, Mode); 10] = [
 ];
 
 const ALL_MODES: &[Mode] = &[Mode::Plain, Mode::Overlap, Mode::Standby];
-const RELEASED_MODES: &[Mode] = &[Mode::Plain];
 /// The node that joins in [`Event::NodeJoins`].
 const FOURTH_NODE: usize = 3;
 
 fn feeds_per_variant() -> usize {
-    setting("TENURE_TEST_FEEDS", size(2, 60))
+    size(2, 60)
 }
 
 fn rate() -> f64 {
@@ -59,7 +53,7 @@ fn rate() -> f64 {
 }
 
 fn outage() -> Duration {
-    Duration::from_secs(setting("TENURE_TEST_OUTAGE_SECONDS", size(6, 30)) as u64)
+    Duration::from_secs(size(6, 30) as u64)
 }
 
 async fn cause(bed: &mut ContinuityBed, event: Event) {
@@ -109,9 +103,8 @@ async fn cause(bed: &mut ContinuityBed, event: Event) {
 }
 
 /// Runs the events that need the given kind of store in one cluster, and returns the losses of each variant.
-async fn measure(program: PathBuf, modes: &[Mode], is_store_in_database: bool) -> Vec<(Event, Vec<Losses>)> {
-    let mut bed = ContinuityBed::without_nodes(Variant::each(modes, feeds_per_variant()), rate()).await;
-    bed.program = program;
+async fn measure(is_store_in_database: bool) -> Vec<(Event, Vec<Losses>)> {
+    let mut bed = ContinuityBed::without_nodes(Variant::each(ALL_MODES, feeds_per_variant()), rate()).await;
     bed.live.bed.store = is_store_in_database.then(|| bed.live.bed.url.clone());
     bed.add_nodes(&["all"; 3]).await;
     bed.run().await;
@@ -129,39 +122,34 @@ async fn measure(program: PathBuf, modes: &[Mode], is_store_in_database: bool) -
     events.into_iter().zip(checkpoints.windows(2).map(by_variant)).collect()
 }
 
-/// Returns the losses of each variant for each of [`EVENTS`]. This blocks, and so do the database's commands.
-fn measure_all(runtime: &Handle, program: &Path, modes: &[Mode]) -> Vec<Vec<Losses>> {
-    let cluster =
-        |is_store_in_database| runtime.block_on(Box::pin(measure(program.into(), modes, is_store_in_database)));
-    let mut rows = [false, true].map(cluster).concat();
+/// Returns the losses of each variant for each of [`EVENTS`].
+async fn measure_all() -> Vec<Vec<Losses>> {
+    let mut rows = Vec::new();
+    for is_store_in_database in [false, true] {
+        rows.extend(Box::pin(measure(is_store_in_database)).await);
+    }
     rows.sort_by_key(|(event, _)| EVENTS.iter().position(|(other, ..)| other == event));
     rows.into_iter().map(|(_, losses)| losses).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flows_with_continuity_lose_no_records_in_a_benchmark_against_release_0_3_0() {
-    let (runtime, release) = (Handle::current(), released("0.3.0"));
-    let [old, new] = thread::scope(|scope| {
-        let old = scope.spawn(|| measure_all(&runtime, &release, RELEASED_MODES));
-        let new = scope.spawn(|| measure_all(&runtime, &program(), ALL_MODES));
-        [old, new].map(|run| run.join().expect("the events have run"))
-    });
+async fn flows_with_continuity_lose_no_records_in_the_events_that_their_mode_covers() {
+    let rows = measure_all().await;
 
     let variants = Variant::each(ALL_MODES, 1);
     let mut table = format!(
         "records lost / doubled by {} feeds of {} records per second in each column, with outages of {:?}; \
-         * marks an event that the mode does not cover\n| event | 0.3.0, Position | 0.3.0, Key |",
+         * marks an event that the mode does not cover\n| event |",
         feeds_per_variant(),
         rate(),
         outage()
     );
     table.extend(variants.iter().map(|Variant { mode, repeats }| format!(" {mode:?}, {repeats:?} |")));
-    table += &format!("\n| --- |{}", " ---: |".repeat(variants.len() + 2));
+    table += &format!("\n| --- |{}", " ---: |".repeat(variants.len()));
     let mut failures = Vec::new();
     for (row, (_, description, weakest)) in EVENTS.into_iter().enumerate() {
         table += &format!("\n| {description} |");
-        table.extend(old[row].iter().map(|losses| format!(" {} / {} |", losses.lost, losses.doubled)));
-        for (variant, losses) in variants.iter().zip(&new[row]) {
+        for (variant, losses) in variants.iter().zip(&rows[row]) {
             let is_covered = variant.mode >= weakest;
             table += &format!(" {} / {}{} |", losses.lost, losses.doubled, if is_covered { "" } else { " *" });
             if losses.produced == 0 || losses.doubled > 0 || (is_covered && losses.lost > 0) {
