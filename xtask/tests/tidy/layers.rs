@@ -167,7 +167,7 @@ fn simulated_code_uses_the_world_trait_for_tasks_and_time() {
         "crates/pipeline/src/backlog/",
         "crates/pipeline/src/spool/",
     ])
-    .except(&["crates/node/src/runtime/clock.rs", "crates/node/src/runtime/tokio_world.rs"])
+    .except(&["crates/node/src/runtime/tokio_world.rs"])
     .refuse(&[
         ("tokio::spawn", "use the World, so that the simulator can run this code"),
         ("tokio::time", "use the World, so that the simulator can run this code"),
@@ -247,22 +247,24 @@ fn the_node_reads_the_monotonic_clock_only_in_its_clock_module() {
 #[test]
 fn the_wall_clock_is_read_only_in_the_allowed_modules() {
     let allowed = [
-        "crates/aws/",                        // Reads the clock for signatures and credential expiry.
-        "crates/fleet/",                      // May read the clock, because it never runs inside a node.
-        "crates/sinks/src/rejected_file.rs",  // Reads the clock to timestamp rejected records.
-        "crates/net/src/error_response.rs",   // Reads the clock to convert a `Retry-After` date.
-        "crates/net/src/oauth2/assertion.rs", // Reads the clock to date a client assertion.
-        "crates/sources/src/opener.rs",       // Reads the clock for `{now}` and signed logins.
-        "crates/pipeline/src/world.rs",       // Reads the clock to record when a record arrived.
-        "crates/node/src/calendar.rs",        // Reads the clock to show times and record downtime.
-        "crates/cli/src/commands/",           // Reads the clock to show times to users.
-        "crates/identity/src/process.rs",     // Reads the clock to check when certificates expire.
-        "crates/identity/src/access.rs",      // Reads the clock to check when API tokens expire.
-        "crates/dataspace/src/tokens.rs",     // Reads the clock to check when consumers' tokens expire.
-        "crates/host/src/restore_times.rs",   // Reads the clock so a restore never reuses a revision.
+        "crates/aws/",                         // Reads the clock for signatures and credential expiry.
+        "crates/fleet/",                       // May read the clock, because it never runs inside a node.
+        "crates/sinks/src/rejected_file.rs",   // Reads the clock to timestamp rejected records.
+        "crates/net/src/error_response.rs",    // Reads the clock to convert a `Retry-After` date.
+        "crates/net/src/oauth2/assertion.rs",  // Reads the clock to date a client assertion.
+        "crates/sources/src/login/cookies.rs", // Reads the clock to expire cookies if a response has no `Date`.
+        "crates/sources/src/opener.rs",        // Reads the clock for `{now}` and signed logins.
+        "crates/pipeline/src/world.rs",        // Reads the clock to record when a record arrived.
+        "crates/node/src/calendar.rs",         // Reads the clock to show times and record downtime.
+        "crates/cli/src/commands/",            // Reads the clock to show times to users.
+        "crates/identity/src/process.rs",      // Reads the clock to check when certificates expire.
+        "crates/identity/src/access.rs",       // Reads the clock to check when API tokens expire.
+        "crates/dataspace/src/tokens.rs",      // Reads the clock to check when consumers' tokens expire.
+        "crates/host/src/restore_times.rs",    // Reads the clock so a restore never reuses a revision.
     ];
+    let advice = "wall clocks differ between machines; measure durations with runtime::clock";
     Rule::within(&["crates/", "testing/"])
         .without_tests()
         .except(&allowed)
-        .refuse(&[("SystemTime::now", "wall clocks differ between machines; measure durations with runtime::clock")]);
+        .refuse(&[("SystemTime::now", advice), ("now_utc", advice)]);
 }

@@ -5,7 +5,7 @@
 
 use crate::sources::{is_in_a_crate, product, sources};
 
-const TIMEOUTS: &[&str] = &["TIMEOUT", "timeout", "PATIENCE"];
+const TIMEOUTS: &[&str] = &["TIMEOUT", "timeout"];
 
 fn limits_a_duration(line: &str) -> bool {
     let is_limit = |rest: &str| {
