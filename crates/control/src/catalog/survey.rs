@@ -151,7 +151,8 @@ impl Survey {
     }
 
     /// Returns an error message if so many catalog rows are bad that none should be applied. This detects a wrong
-    /// template or a wrong list of rows. A few bad rows do not trigger it.
+    /// template or a wrong list of rows. A few bad rows do not trigger it. Rows whose flows belong to another
+    /// catalog do not count as bad here.
     pub fn rejection(&self) -> Option<String> {
         let is_claimed = |row: &BadRow| row.flow.as_ref().is_some_and(|id| self.claimed.contains_key(id));
         let (bad, rows) = (self.bad.iter().filter(|row| !is_claimed(row)).count(), self.rows);
