@@ -3,6 +3,9 @@
 //! All `sh` blocks of a page run in order in one shell. If a `text` block follows, it is the expected output. A block
 //! is skipped if a comment that starts with `<!-- not` precedes it and says why. Only the port numbers are changed.
 
+#[cfg(feature = "mongodb")]
+mod production;
+
 use std::{
     collections::BTreeSet,
     env, fs,
