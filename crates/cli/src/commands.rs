@@ -111,6 +111,9 @@ enum Command {
     ///
     /// The document has a column for each field that is common in the sampled records. It also names the field that is
     /// most likely to be the position. No cluster is needed.
+    ///
+    /// The command fails if the feed is binary, or if the document would reject more than a tenth of the sample, not
+    /// counting up to two greeting lines. For a paged API, it may request further pages to test paging parameters.
     #[command(after_help = init::EXAMPLES)]
     Init(init::Init),
     /// Connect to a flow's source and show what the flow would store, without writing anything.

@@ -25,8 +25,9 @@ pub const HIDDEN: &str = "***";
 pub enum Secret {
     /// Read the secret from the environment variable with this name, on the node that needs it.
     Env(String),
-    /// Read the secret from the file at this path, on the node that needs it. Surrounding white space is removed, and
-    /// the file may be at most 64 KiB. It is read again for each connection, so it can be rotated without a restart.
+    /// Read the secret from the file at this path, on the node that needs it. A byte order mark and surrounding white
+    /// space are removed, and the file may be at most 64 KiB. It is read again for each connection, so it can be
+    /// rotated without a restart.
     File(String),
     /// The secret itself. The server that receives the document seals (encrypts) it before storing it.
     Value(String),
