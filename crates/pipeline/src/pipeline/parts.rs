@@ -66,7 +66,7 @@ impl Parts {
 
     /// Awaits `work`, but abandons it as soon as the flow is asked to stop in any way. It is safe to abandon a claim or the
     /// opening of a source: nothing has been read yet, and the next holder can repeat the claim. However, an abandoned
-    /// MQTT login can hide the loss of a session, as `docs/sources/mqtt.md` describes.
+    /// MQTT login can hide the loss of a session, as `docs/known-limits.md` describes.
     pub(super) async fn unless_stopped<T>(&self, mut work: BoxFuture<'_, T>) -> Result<T, Exit> {
         poll_fn(|cx| match self.stop.watch(cx) {
             Some(_) => Poll::Ready(Err(Exit::Stopped)),

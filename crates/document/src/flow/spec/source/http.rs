@@ -42,7 +42,8 @@ pub struct HttpSource {
     /// in the URL is sent as basic authorization.
     pub url: String,
     /// A path and query to append to `url`, such as `/files/a.csv?version=2`, as a string or a secret. Placeholders are
-    /// not filled in, and percent-escapes are kept as written. The path cannot change the URL's host. Default: none.
+    /// not filled in, and percent-escapes are kept as written. The path cannot change the URL's host. Its query is
+    /// added to the query of `url`. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<Text>,
     /// The request method: `GET`, `POST`, `PUT`, `PATCH` or `DELETE`. Default: `POST` if `body` is set, and otherwise
