@@ -68,7 +68,8 @@ enum Verb {
     ///
     /// The command runs until it is stopped. It advertises the service to the directors in --directors, and to all
     /// other directors that it discovers through them. Directors do not redirect to the service while its health check
-    /// fails.
+    /// fails. Stopping the command withdraws the service. The command retries unreachable directors, but exits with
+    /// code 1 if every director rejects the first advertisement or the API token.
     #[command(after_help = ADVERTISE_EXAMPLES)]
     Advertise(Box<RawAdvertise>),
     #[command(flatten)]
