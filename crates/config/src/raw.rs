@@ -71,7 +71,8 @@ pub struct RawConfig {
     #[arg(long, env = "TENURE_EPHEMERAL", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub ephemeral: Option<bool>,
     /// Bootstrap a new cluster from this server's copy of the store. Use this only for disaster recovery, when a
-    /// majority of the servers (such as two of three) and their disks are permanently lost.
+    /// majority of the servers (such as two of three) and their disks are permanently lost. The server refuses if
+    /// another server reports that the cluster is alive, or has a different secret.
     #[arg(long)]
     #[serde(skip)]
     pub force_new_cluster: bool,
@@ -84,7 +85,8 @@ pub struct RawConfig {
     #[arg(long, env = "TENURE_STORE", hide_env_values = true)]
     pub store: Option<String>,
     /// A file that contains the password of a PostgreSQL store. It is read at each login, so the password can be
-    /// rotated without a restart.
+    /// rotated without a restart. A byte order mark and final line breaks are ignored, but spaces are not. The store's
+    /// URL must have no password.
     #[arg(long, env = "TENURE_STORE_PASSWORD_FILE", value_name = "FILE")]
     pub store_password_file: Option<PathBuf>,
     /// A label for this node, such as zone=eu, which flows can select with `placement.require`. Can be repeated.

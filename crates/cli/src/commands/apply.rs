@@ -67,7 +67,8 @@ pub(super) struct Apply {
     #[arg(long)]
     dry_run: bool,
     /// Carry the position of each flow over to its new table or position field, for example after renaming the table.
-    /// Without this option, such a flow reads its feed again from the start.
+    /// Without this option, such a flow reads its feed again from the start. The option does not work for a flow that
+    /// was removed.
     #[arg(long)]
     keep_positions: bool,
     #[command(flatten)]

@@ -85,6 +85,8 @@ pub(super) enum Catalog {
         note: Note,
     },
     /// List a catalog's versions with their differences, and the suspends, seeks and replays of its flows.
+    ///
+    /// The history omits requests that changed nothing, and is deleted with its catalog or flow.
     History(history::History),
     /// Stop all changes to a catalog's existing flows. The flows keep running, and are still created and removed.
     Pause(Noted),
@@ -92,12 +94,15 @@ pub(super) enum Catalog {
     Resume(Noted),
     /// Restore an earlier version of a catalog, change all of its flows without waves, and wait for them.
     ///
-    /// The flows keep their positions. The command also ends a pause, and is safe to repeat.
+    /// The flows keep their positions. The command also ends a pause, and is safe to repeat. A flow whose row has
+    /// changed too still waits for a wave.
     Rollback(rollback::Rollback),
     /// Immediately remove flows whose rows are missing, without waiting for the catalog's delay or for an approval.
     ///
     /// The list is read again first. A flow whose row is present is never removed, and no flow is removed if the list
-    /// cannot be read. The flows' data stays in the sink.
+    /// cannot be read, is empty or has a row without an ID. A flow that another catalog lists, or that has a backlog,
+    /// is kept too. In these cases, the exit code is 4. It is 3 if no flow has the labels. The flows' data stays in the
+    /// sink.
     Prune(prune::Prune),
     /// Remove a catalog. Its flows keep running, unmanaged, unless you pass --with-flows.
     #[command(visible_alias = "remove")]

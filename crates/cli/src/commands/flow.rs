@@ -107,7 +107,8 @@ pub(super) enum Flow {
     Backfill(backfill::Backfill),
     /// Accept the records that flows have lost so far, which ends the warning `records_missing`.
     ///
-    /// `tenure flow history` still shows the records as missing, and a later loss raises the warning again.
+    /// `tenure flow history` still shows the records as missing, and a later loss raises the warning again. The metrics
+    /// of missing records no longer count them.
     Acknowledge(Selection),
     /// Suspend flows until they are resumed. Once the command succeeds, no more rows are written.
     Suspend {

@@ -28,11 +28,13 @@ pub(in crate::commands) struct RolloutOptions {
     /// then need an approval, as with `guard: strict`.
     #[arg(long, conflicts_with = "dry_run")]
     pub(in crate::commands) wait: bool,
-    /// Approve this effect of a catalog's edit in advance, such as other_table, filtered or empty_column:NAME. Any other
-    /// effect then needs an approval. Can be repeated.
+    /// Approve this effect of a catalog's edit in advance, such as other_table, filtered or empty_column:NAME. The
+    /// option also continues a rollout that this effect has stopped. Any other effect then needs an approval. Can be
+    /// repeated.
     #[arg(long, value_name = "HARM", value_delimiter = ',')]
     accept: Vec<Harm>,
-    /// Apply a catalog even if it is a version that was rolled back.
+    /// Apply a catalog even if it is a version that was rolled back. Without this option, such a version is refused
+    /// with exit code 4.
     #[arg(long)]
     force: bool,
 }

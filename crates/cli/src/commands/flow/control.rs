@@ -29,7 +29,8 @@ pub(in crate::commands) struct Selection {
     #[arg(required_unless_present = "labels", conflicts_with = "labels", value_name = "ID")]
     ids: Vec<String>,
     /// Select the flows with this label, instead of giving IDs. If repeated, a flow must have all of the labels. Write
-    /// a comma in a value as `\,`.
+    /// a comma in a value as `\,`. The exit code is 3 if no flow has the labels, unless the command places or releases
+    /// a hold.
     #[arg(long = "label", short = 'l', value_name = "K=V")]
     labels: Vec<String>,
     /// List the flows that --label selects, without changing anything.
