@@ -242,7 +242,7 @@ fn written(days: i32) -> String {
 /// A connection string: what is shown of it, or of what is wrong with it, never holds the password.
 pub(crate) fn postgres_address(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let shown = |text: &str| fuzz::address(text).map_or_else(|wrong| wrong, |understood| understood.shown);
+    let shown = |text: &str| fuzz::address(text).map_or_else(|wrong| wrong.0, |understood| understood.shown);
     if let Ok(understood) = fuzz::address(text) {
         let asks = ["require", "verify-", "ssl=true", "system"].iter().any(|word| text.contains(word));
         let spelled_otherwise = text.contains(['%', '\\']);

@@ -2,7 +2,7 @@
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::Deserialize;
-use tenure_document::{catalog::RolloutGuard, id::CatalogName};
+use tenure_document::{catalog::RolloutGuard, id::CatalogName, parse_error::ParseError};
 use tenure_node::{
     backend::{ApplyEffect, BackendError, Caller, CatalogChange, CatalogOptions, PruneSelection},
     documents,
@@ -123,7 +123,7 @@ pub(crate) async fn put(
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
     }
     let accepted = query.accept.iter().flat_map(|list| list.split(',')).map(str::parse).collect::<Result<_, _>>();
-    let accepted = accepted.map_err(|why: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", why))?;
+    let accepted = accepted.map_err(|ParseError(why)| Problem::new(StatusCode::BAD_REQUEST, "bad_query", why))?;
     let options = CatalogOptions {
         keep_positions: query.keep_positions,
         guard: query.guard,
@@ -203,7 +203,7 @@ pub(crate) async fn approve(
     // A script for release 0.4.0 takes the digest from `failed_wave`, which a lenient rollout does not have.
     let approval = match digest.as_str() {
         "" | "null" => CatalogChange::ApproveUnstopped,
-        _ => CatalogChange::Approve(digest.parse().map_err(BackendError::Invalid)?),
+        _ => CatalogChange::Approve(digest.parse().map_err(|ParseError(why)| BackendError::Invalid(why))?),
     };
     change(&app, name, approval, caller, "approved").await
 }
@@ -225,7 +225,9 @@ pub(crate) async fn prune(
         (Some(ids), None, false) => {
             PruneSelection::Flows(ids.iter().map(|id| request::flow_id(id)).collect::<Result<_, _>>()?)
         }
-        (None, Some(label), false) => PruneSelection::Labelled(label.parse().map_err(BackendError::Invalid)?),
+        (None, Some(label), false) => {
+            PruneSelection::Labelled(label.parse().map_err(|ParseError(why)| BackendError::Invalid(why))?)
+        }
         (None, None, true) => PruneSelection::All,
         _ => {
             let detail = "body: set exactly one of `flows`, `label` and `all`";

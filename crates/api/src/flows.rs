@@ -16,6 +16,7 @@ use tenure_document::{
     flow::{Reason, Spec, reason::Code},
     id::{FlowId, NodeName},
     moment::Moment,
+    parse_error::ParseError,
     release::unread,
 };
 use tenure_node::{
@@ -78,13 +79,17 @@ impl Filter {
     fn of(query: &ListQuery) -> Result<Filter, Problem> {
         let bad = |detail: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail);
         let items = |text: &Option<String>| text.as_deref().map(list_items).unwrap_or_default();
-        let states = items(&query.state).iter().map(|s| s.parse().map_err(bad)).collect::<Result<_, _>>()?;
+        let states = items(&query.state)
+            .iter()
+            .map(|s| s.parse().map_err(|ParseError(why)| bad(why)))
+            .collect::<Result<_, _>>()?;
         let reason = |name: &String| {
             let unknown = || bad(format!("reason: {name:?} is not a reason code"));
             Code::named(name).ok_or_else(|| unknown().hint("`tenure explain --reasons` lists the codes"))
         };
         let reasons = items(&query.reason).iter().map(reason).collect::<Result<_, _>>()?;
-        let labels = query.label.as_deref().map(str::parse).transpose().map_err(bad)?.unwrap_or_default();
+        let labels = query.label.as_deref().map(str::parse).transpose();
+        let labels = labels.map_err(|ParseError(why)| bad(why))?.unwrap_or_default();
         let node = query.node.as_deref().map(request::node_name).transpose()?;
         Ok(Filter { states, node, labels, reasons })
     }

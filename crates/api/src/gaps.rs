@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tenure_document::{
     flow::{Document, spec::Span},
     id::{FlowId, NodeName},
+    parse_error::ParseError,
 };
 use tenure_flow_rules::gap::{Gap, SinkTime, availability::Uptime};
 use tenure_node::{backend::labels::LabelSelector, calendar::Calendar};
@@ -128,7 +129,8 @@ pub(crate) async fn availability(
     Params(query): Params<AvailabilityQuery>,
 ) -> Result<Json<AvailabilityView>, Problem> {
     let window_ms = window_ms(query.since.as_deref())?;
-    let labels = query.label.as_deref().map(str::parse).transpose().map_err(bad_query)?.unwrap_or_default();
+    let labels = query.label.as_deref().map(str::parse).transpose();
+    let labels = labels.map_err(|ParseError(why)| bad_query(why))?.unwrap_or_default();
     let (deadline, period) = (Instant::now() + AVAILABILITY_TIMEOUT, Period::ending(app.unix_ms(), window_ms));
     let SelectedFlows { labels: mut labels_by_flow, unrecorded: mut flows, groups } =
         select(&app, &labels, period).await;

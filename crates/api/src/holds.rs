@@ -59,7 +59,7 @@ pub(crate) async fn release(
 
 async fn change(app: &App, label: &str, change: HoldChange, caller: Caller) -> Result<Json<HoldOutcomeView>, Problem> {
     let bad_query = |detail: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail);
-    let labels = label.parse::<LabelSelector>().map_err(bad_query)?.to_map();
+    let labels = label.parse::<LabelSelector>().map_err(|error| bad_query(error.0))?.to_map();
     let labels = labels.ok_or_else(|| bad_query("label: a key has two values, so no flow can match".to_owned()))?;
     let (is_changed, revision) = app.backend.catalogs()?.change_hold(labels.clone(), change, caller).await?;
     let outcome = match change {

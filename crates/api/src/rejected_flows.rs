@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use tenure_document::id::FlowId;
+use tenure_document::{id::FlowId, parse_error::ParseError};
 use tenure_node::backend::labels::LabelSelector;
 use tenure_pipeline::sink::archive::Archive;
 use tokio::time::Instant;
@@ -58,7 +58,8 @@ pub(crate) async fn list(
     Params(RejectedFlowsQuery { label }): Params<RejectedFlowsQuery>,
 ) -> Result<Json<RejectedFlowsView>, Problem> {
     let bad_query = |detail: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail);
-    let labels: LabelSelector = label.as_deref().map(str::parse).transpose().map_err(bad_query)?.unwrap_or_default();
+    let labels = label.as_deref().map(str::parse).transpose();
+    let labels: LabelSelector = labels.map_err(|ParseError(why)| bad_query(why))?.unwrap_or_default();
     let (deadline, mut view) = (Instant::now() + LIST_TIMEOUT, RejectedFlowsView::default());
     let mut reads = Vec::new();
     for group in select(&app, &labels, &mut view).await {

@@ -89,7 +89,9 @@ pub(crate) async fn seek(
         check_seek(&flow.record.value, &position)?;
         let reported = FlowView::of(&flow, now, read_model.events()).position;
         let source = &flow.record.value.document.source;
-        source.check_position(&position, reported.as_deref()).map_err(BackendError::Invalid)?;
+        source
+            .check_position(&position, reported.as_deref())
+            .map_err(|error| BackendError::Invalid(error.to_string()))?;
         let stored = reported.as_deref().filter(|_| !force);
         if let Some(detail) = stored.and_then(|it| type_mismatch(&flow.record.value.document, &position, it)) {
             return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong_position_type", detail).hint(

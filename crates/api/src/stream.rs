@@ -65,7 +65,8 @@ pub(crate) async fn events(
     let bad = |why: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", why);
     let since =
         query.since.as_deref().map(str::parse::<Span>).transpose().map_err(|why| bad(format!("since: {why}")))?;
-    let labels = query.label.as_deref().map(str::parse::<LabelSelector>).transpose().map_err(bad)?.unwrap_or_default();
+    let labels = query.label.as_deref().map(str::parse::<LabelSelector>).transpose();
+    let labels = labels.map_err(|error| bad(error.0))?.unwrap_or_default();
     let requested = query.after.clone().or_else(|| Some(headers.get("last-event-id")?.to_str().ok()?.to_owned()));
     let reader = Reader::new(app, query, labels, requested.as_deref(), since);
     let start = [(EVENTS_AFTER_HEADER, reader.id(reader.after))];

@@ -12,6 +12,7 @@ use tenure_codec::timestamp;
 use tenure_document::{
     flow::spec::{Database, Span},
     id::FlowId,
+    parse_error::ParseError,
 };
 use tenure_node::{backend::labels::LabelSelector, calendar::utc};
 use tenure_pipeline::sink::archive::{Archive, DailyUsage, StoredAmount, USAGE_UNSUPPORTED};
@@ -78,7 +79,8 @@ pub(crate) async fn usage(
 ) -> Result<Json<UsageView>, Problem> {
     let bad = |detail: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail);
     let (from, to) = params.days(app.unix_ms()).map_err(bad)?;
-    let selector: LabelSelector = params.label.as_deref().map(str::parse).transpose().map_err(bad)?.unwrap_or_default();
+    let selector = params.label.as_deref().map(str::parse).transpose();
+    let selector: LabelSelector = selector.map_err(|ParseError(why)| bad(why))?.unwrap_or_default();
     let (has_all, deadline) = (selector == LabelSelector::default(), Instant::now() + USAGE_TIMEOUT);
     let Selection { labels, groups, uncounted: mut unread } = select(&app, &selector).await;
     let mut reads = Vec::new();

@@ -6,6 +6,7 @@ use serde::{
     Deserialize, Deserializer,
     de::{Error, Visitor},
 };
+use tenure_document::parse_error::ParseError;
 
 const EXPECTED: &str = "a size such as 500MB, 2GiB or a number of bytes";
 
@@ -14,10 +15,12 @@ const EXPECTED: &str = "a size such as 500MB, 2GiB or a number of bytes";
 pub struct ByteSize(pub u64);
 
 impl FromStr for ByteSize {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<ByteSize, String> {
-        parse(&text.trim().to_ascii_lowercase()).map(ByteSize).ok_or_else(|| format!("{text:?} is not {EXPECTED}"))
+    fn from_str(text: &str) -> Result<ByteSize, ParseError> {
+        parse(&text.trim().to_ascii_lowercase())
+            .map(ByteSize)
+            .ok_or_else(|| ParseError(format!("{text:?} is not {EXPECTED}")))
     }
 }
 

@@ -3,9 +3,9 @@
 use std::{fmt, path::PathBuf, time::Duration};
 
 use clap::ValueEnum;
-use tenure_aws::DynamoDb;
+use tenure_aws::{DynamoDb, Misconfigured};
 use tenure_identity::http;
-use tenure_postgres::server::Server;
+use tenure_postgres::{address::InvalidConnectionString, server::Server};
 use tenure_store_journal::postgres::TABLE;
 
 const SUPPORTED_STORES: &str =
@@ -68,10 +68,9 @@ impl DynamoDbStore {
     ///
     /// # Errors
     /// Fails if no region is configured, or if an AWS setting is invalid.
-    pub fn client(&self, connect_timeout: Duration) -> Result<DynamoDb, String> {
+    pub fn client(&self, connect_timeout: Duration) -> Result<DynamoDb, Misconfigured> {
         DynamoDb::new(http::aws(connect_timeout), self.region.as_deref(), self.endpoint.as_deref())
             .and_then(|client| client.with_role(self.role_arn.as_deref()))
-            .map_err(|error| error.to_string())
     }
 }
 
@@ -91,7 +90,7 @@ impl PostgresStore {
     ///
     /// # Errors
     /// Fails if the connection string is invalid, or refers to an invalid file.
-    pub fn server(&self, host_timeout: Duration) -> Result<Server, String> {
+    pub fn server(&self, host_timeout: Duration) -> Result<Server, InvalidConnectionString> {
         Server::parse(&self.url, self.password_file.as_deref(), host_timeout)
     }
 }
@@ -163,7 +162,7 @@ fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, Stri
     let store = PostgresStore { url, password_file, table };
     // This call validates the settings without connecting. As a side effect, it stops flows from reading the store's
     // password. Workers run flows, so they must make this call too.
-    store.server(Duration::ZERO)?;
+    store.server(Duration::ZERO).map_err(|error| error.0)?;
     Ok(StoreKind::Database(JournalDatabase::Postgres(store)))
 }
 

@@ -69,7 +69,7 @@ impl BoundedClient {
     ) -> Result<(StatusCode, Option<Vec<u8>>), String> {
         let exchange = async {
             let (mut response, mut body) = (self.send(request).await.map_err(|reason| reason.detail)?, Vec::new());
-            while let Some(chunk) = response.body_mut().next().await? {
+            while let Some(chunk) = response.body_mut().next().await.map_err(|error| error.to_string())? {
                 body.extend(chunk);
                 if body.len() > max_bytes {
                     return Ok((response.status(), None));

@@ -7,7 +7,7 @@ use std::{
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
-use tenure_document::base_url::is_below;
+use tenure_document::{base_url::is_below, parse_error::ParseError};
 
 /// The paths that a director serves itself.
 const RESERVED: [&str; 4] = ["/v1", "/healthz", "/readyz", "/metrics"];
@@ -25,18 +25,18 @@ impl Prefix {
     ///
     /// # Errors
     /// Returns a message if the path is malformed or reserved.
-    pub fn new(text: &str) -> Result<Prefix, String> {
+    pub fn new(text: &str) -> Result<Prefix, ParseError> {
         let path = normalized(text.trim_end_matches('/'));
         let is_odd = path.split('/').skip(1).any(|segment| matches!(segment, "" | "." | ".." | "%2A"));
         if !text.starts_with('/') || is_odd || path.len() > MAX_PREFIX_BYTES {
-            return Err(format!(
+            return Err(ParseError(format!(
                 "{text:?} is not a valid path; write one such as /data/eu, which also covers everything below it"
-            ));
+            )));
         }
         match RESERVED.iter().find(|own| is_below(&path, own)) {
-            Some(own) => {
-                Err(format!("{text:?} cannot be served, because {own} is reserved for the directors' own endpoints"))
-            }
+            Some(own) => Err(ParseError(format!(
+                "{text:?} cannot be served, because {own} is reserved for the directors' own endpoints"
+            ))),
             None => Ok(Prefix(path)),
         }
     }
@@ -98,9 +98,9 @@ impl Borrow<str> for Prefix {
 }
 
 impl TryFrom<String> for Prefix {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<Prefix, String> {
+    fn try_from(text: String) -> Result<Prefix, ParseError> {
         Prefix::new(&text)
     }
 }

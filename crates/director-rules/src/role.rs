@@ -3,6 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+use tenure_document::parse_error::ParseError;
 
 /// Whether a service stores the data of its paths, or only keeps copies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -22,21 +23,21 @@ impl ServiceRole {
 }
 
 impl FromStr for ServiceRole {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<ServiceRole, String> {
+    fn from_str(text: &str) -> Result<ServiceRole, ParseError> {
         match text {
             "origin" => Ok(ServiceRole::Origin),
             "cache" => Ok(ServiceRole::Cache),
-            _ => Err(format!("{text:?} is not a valid role; write origin or cache")),
+            _ => Err(ParseError(format!("{text:?} is not a valid role; write origin or cache"))),
         }
     }
 }
 
 impl TryFrom<String> for ServiceRole {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<ServiceRole, String> {
+    fn try_from(text: String) -> Result<ServiceRole, ParseError> {
         text.parse()
     }
 }

@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::parse_error::ParseError;
+
 /// Maximum length of a [`BaseUrl`].
 pub const MAX_URL_BYTES: usize = 1024;
 
@@ -18,15 +20,15 @@ impl BaseUrl {
     ///
     /// # Errors
     /// Returns a message that describes the expected form.
-    pub fn new(text: &str) -> Result<BaseUrl, String> {
+    pub fn new(text: &str) -> Result<BaseUrl, ParseError> {
         let (scheme, rest) = text.trim().split_once("://").unwrap_or_default();
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let scheme = scheme.to_ascii_lowercase();
         let is_plain = rest.bytes().all(|b| b.is_ascii_graphic() && !b"?#<>\"\\".contains(&b)) && !host.contains('@');
         if !matches!(&*scheme, "http" | "https") || host.is_empty() || !is_plain || text.len() > MAX_URL_BYTES {
-            return Err(format!(
+            return Err(ParseError(format!(
                 "{text:?} is not a valid URL; write https://HOST:PORT, without a user, a query or spaces"
-            ));
+            )));
         }
         Ok(BaseUrl(format!("{scheme}://{}{}", host.to_ascii_lowercase(), path.trim_end_matches('/'))))
     }
@@ -64,9 +66,9 @@ impl BaseUrl {
 }
 
 impl TryFrom<String> for BaseUrl {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<BaseUrl, String> {
+    fn try_from(text: String) -> Result<BaseUrl, ParseError> {
         BaseUrl::new(&text)
     }
 }

@@ -14,6 +14,7 @@ pub mod features;
 pub mod flow;
 pub mod id;
 pub mod moment;
+pub mod parse_error;
 pub mod release;
 pub mod sharing;
 pub mod text;

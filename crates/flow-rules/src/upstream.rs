@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde::Deserialize;
-use tenure_document::{flow::spec::Span, id::FlowId, moment::Moment};
+use tenure_document::{flow::spec::Span, id::FlowId, moment::Moment, parse_error::ParseError};
 
 /// A limit on the number of new connections within a sliding window, such as `8/s` or `300/5m`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
@@ -358,26 +358,26 @@ impl fmt::Display for Limit {
 }
 
 impl FromStr for Limit {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Limit, String> {
-        let bad = || format!("{text:?} is not a connection limit; write one such as 8/s or 300/5m");
+    fn from_str(text: &str) -> Result<Limit, ParseError> {
+        let bad = || ParseError(format!("{text:?} is not a connection limit; write one such as 8/s or 300/5m"));
         let (connections, span) = text.split_once('/').ok_or_else(bad)?;
         let span = span.trim();
         let span = if span.starts_with(|c: char| c.is_ascii_digit()) { span.to_owned() } else { format!("1{span}") };
         let Span(window) = span.parse().map_err(|_| bad())?;
         let connections = connections.trim().parse().map_err(|_| bad())?;
         if connections == 0 || window.is_zero() {
-            return Err(format!("{text:?} allows no connections; write a limit such as 8/s or 300/5m"));
+            return Err(ParseError(format!("{text:?} allows no connections; write a limit such as 8/s or 300/5m")));
         }
         Ok(Limit { connections, window })
     }
 }
 
 impl TryFrom<String> for Limit {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<Limit, String> {
+    fn try_from(text: String) -> Result<Limit, ParseError> {
         text.parse()
     }
 }
@@ -541,7 +541,7 @@ mod tests {
             ("8/0s", "no connections"),
             ("x/s", "not a connection limit"),
         ] {
-            assert!(text.parse::<Limit>().unwrap_err().contains(expected), "{text}");
+            assert!(text.parse::<Limit>().unwrap_err().0.contains(expected), "{text}");
         }
     }
 }

@@ -1,6 +1,11 @@
 //! Starts the store engine that a node is configured to use, and reports its status.
 
-use std::{collections::BTreeSet, io::ErrorKind, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::{self, ErrorKind},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use tenure_config::{Config, Role, StoreKind};
@@ -340,7 +345,7 @@ fn recovery(timing: &SessionTiming) -> ForcedRecovery {
     ForcedRecovery {
         clock: clock(),
         silence: longest_session(timing),
-        begin: |all, clock| restore::prepare_restored_store(all, clock).map_err(|unreadable| unreadable.to_string()),
+        begin: |all, clock| restore::prepare_restored_store(all, clock).map_err(io::Error::other),
     }
 }
 

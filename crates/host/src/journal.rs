@@ -5,7 +5,12 @@ mod reach;
 mod waiting;
 mod workers;
 
-use std::{collections::BTreeSet, io::ErrorKind, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::{self, ErrorKind},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tenure_control::session::Timing;
@@ -165,8 +170,7 @@ fn recovery(timing: &Timing) -> Recovery {
         silence: restore_times::longest_session(timing),
         clock: restore_times::clock,
         begin: |all, clock| {
-            let mut commits =
-                restore::prepare_restored_store(all, clock).map_err(|unreadable| unreadable.to_string())?;
+            let mut commits = restore::prepare_restored_store(all, clock).map_err(io::Error::other)?;
             // Recreate the cluster record in case it was lost. Servers normally create it at startup, but a recovery
             // happens while they are already running. This commit is rejected if the record still exists.
             commits.push(lineage::bootstrap(tenure_system::random::random_holder().to_string(), clock));

@@ -17,7 +17,7 @@ pub(crate) async fn read(from: &FileRows) -> Result<RowList, String> {
     let rows = blocking(move || {
         let bytes = read_unchanged(&path).map_err(|error| error.to_string())?;
         check_length(bytes.len())?;
-        secret::check_not_protected(Some(&path), &bytes)?;
+        secret::check_not_protected(Some(&path), &bytes).map_err(|error| error.to_string())?;
         let ending = Path::new(&path).extension().unwrap_or_default().to_string_lossy();
         text::parse(&bytes, format.unwrap_or_else(|| text::format_of(&ending)), &items, "")
     });

@@ -25,7 +25,7 @@ use percent_encoding::percent_decode_str;
 use tenure_document::flow::{Reason, reason::Code, spec::Compression};
 
 pub use self::{
-    body::HttpBody,
+    body::{BodyCutOff, HttpBody},
     client::{ConnectionPool, HttpClient, Repeatable, Timeouts},
     connection::Connection,
     destination::{DEFAULT_USER_AGENT, Destination, take_destination},
@@ -62,15 +62,22 @@ pub fn content_coding(headers: &HeaderMap) -> Option<String> {
     content_codings(headers).next()
 }
 
+/// A body has several encodings, or one that is not supported. The field lists them.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the encoding {0} is not supported")]
+pub struct UnsupportedEncoding(pub String);
+
 /// Returns the compression that a body's `Content-Encoding` declares, if any.
 ///
 /// # Errors
-/// Returns the declared encodings if there are several, or if the encoding is not supported.
-pub fn content_compression(headers: &HeaderMap) -> Result<Option<Compression>, String> {
+/// Fails if there are several encodings, or if the encoding is not supported.
+pub fn content_compression(headers: &HeaderMap) -> Result<Option<Compression>, UnsupportedEncoding> {
     match &content_codings(headers).collect::<Vec<_>>()[..] {
         [] => Ok(None),
-        [coding] => Compression::from_content_coding(coding).map(Some).ok_or_else(|| coding.clone()),
-        several => Err(several.join(", ")),
+        [coding] => {
+            Compression::from_content_coding(coding).map(Some).ok_or_else(|| UnsupportedEncoding(coding.clone()))
+        }
+        several => Err(UnsupportedEncoding(several.join(", "))),
     }
 }
 

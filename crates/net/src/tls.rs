@@ -122,7 +122,8 @@ fn client(files: &Files) -> Result<ClientConfig, String> {
     let mut system = RootCertStore::empty();
     // Skip invalid system certificates rather than failing.
     system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let known = files.ca.as_ref().map_or(Ok(Vec::new()), |file| pem::certificates("tls_ca", file))?;
+    let known = files.ca.as_ref().map_or(Ok(Vec::new()), |file| pem::certificates("tls_ca", file));
+    let known = known.map_err(|error| error.0)?;
     if system.is_empty() && known.is_empty() {
         return Err("no certificate authority is trusted; install ca-certificates, or set tls_ca".to_owned());
     }
@@ -134,6 +135,6 @@ fn client(files: &Files) -> Result<ClientConfig, String> {
         .with_custom_certificate_verifier(Arc::new(judge));
     let Some(certificate) = &files.certificate else { return Ok(config.with_no_client_auth()) };
     let key = files.key.as_ref().unwrap_or(certificate);
-    let own = pem::own(("tls_cert", certificate), ("tls_key", key), &provider)?;
+    let own = pem::own(("tls_cert", certificate), ("tls_key", key), &provider).map_err(|error| error.0)?;
     Ok(config.with_client_cert_resolver(Arc::new(own)))
 }

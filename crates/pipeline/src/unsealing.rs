@@ -16,7 +16,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::supervisor::Exit;
 use tenure_net::download::Download;
-use tenure_system::{keyring, keyring::KeySource};
+use tenure_system::keyring::{self, KeySource, KeysUnavailable};
 use tracing::debug;
 
 use crate::{
@@ -59,7 +59,7 @@ async fn opened_for_reading(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc
     if keys.record_keys().is_none()
         && spec.sink.database().is_some()
         && has_secrets()
-        && let Err(why) = keys.load_record_keys().await
+        && let Err(KeysUnavailable(why)) = keys.load_record_keys().await
     {
         debug!(flow = %spec.id, why, "cannot read the keys for rejected records; trying again at the next connection");
     }

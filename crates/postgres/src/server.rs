@@ -6,7 +6,7 @@ use std::{fmt, path::Path, time::Duration};
 use tokio::task::AbortHandle;
 use tokio_postgres::Client;
 
-use crate::address::{Address, LoginError, ServerAccess};
+use crate::address::{Address, InvalidConnectionString, LoginError, ServerAccess};
 
 /// The address of a PostgreSQL server. Connecting skips hosts that are down, unresponsive or read-only. The password is
 /// never displayed.
@@ -22,8 +22,13 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the string is invalid, or a file cannot be used.
-    pub fn parse(text: &str, password_file: Option<&Path>, host_timeout: Duration) -> Result<Server, String> {
-        let address = Address::of_store(text, password_file, |name| std::env::var(name).ok())?;
+    pub fn parse(
+        text: &str,
+        password_file: Option<&Path>,
+        host_timeout: Duration,
+    ) -> Result<Server, InvalidConnectionString> {
+        let address = Address::of_store(text, password_file, |name| std::env::var(name).ok());
+        let address = address.map_err(InvalidConnectionString)?;
         address.protect_password();
         Ok(Server(address.with_default_timeout(host_timeout)))
     }

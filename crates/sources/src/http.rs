@@ -29,8 +29,8 @@ use tenure_net::{
     download::Download,
     error_response::HttpErrorResponse,
     http::{
-        HttpBody, HttpClient, IDLE_TIMEOUT, Repeatable, RequestBody, Route, Timeouts, basic_auth, charset,
-        content_coding, content_compression, header_map, method,
+        HttpBody, HttpClient, IDLE_TIMEOUT, Repeatable, RequestBody, Route, Timeouts, UnsupportedEncoding, basic_auth,
+        charset, content_coding, content_compression, header_map, method,
     },
     proxy::Proxy,
     reach::Reach,
@@ -396,7 +396,7 @@ impl<'d> Get<'d> {
     /// Returns the format in which a response body is compressed. The header takes precedence over the setting, because
     /// servers often declare a compressed file's own format as its encoding.
     fn compression(&self, headers: &HeaderMap) -> Result<Option<Compression>, Reason> {
-        let declared = content_compression(headers).map_err(|encoding| {
+        let declared = content_compression(headers).map_err(|UnsupportedEncoding(encoding)| {
             self.failed(&format!("responded with the encoding {encoding}; only gzip, deflate and zstd are supported"))
         })?;
         Ok(declared.or(self.http.compression))

@@ -166,7 +166,7 @@ impl SchemaLoader {
             let timeouts = Timeouts { connect: self.timeout, response: self.timeout };
             let (head, mut body) = self.pool.send(request, Some(timeouts)).await?.into_parts();
             let mut bytes = Vec::new();
-            while let Some(more) = body.next().await.map_err(invalid)? {
+            while let Some(more) = body.next().await.map_err(|error| invalid(error.to_string()))? {
                 bytes.extend(more);
                 if bytes.len() > MAX_SCHEMA_BYTES {
                     return Err(invalid(format!("the response has more than {MAX_SCHEMA_BYTES} bytes")));

@@ -1,6 +1,6 @@
 //! Configuration of an embedded store server.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use openraft::SnapshotPolicy;
 use tenure_store::{Snapshot, Txn};
@@ -129,5 +129,5 @@ pub struct ForcedRecovery {
     /// Time to wait before recovering, so that every node session that the old cluster granted has expired.
     pub silence: Duration,
     /// Computes the new cluster's first transactions from the store's full contents and the wall-clock time.
-    pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
+    pub begin: fn(&Snapshot, u64) -> io::Result<Vec<Txn>>,
 }

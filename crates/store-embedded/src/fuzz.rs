@@ -133,12 +133,17 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
     ]
 }
 
+/// A record or a snapshot is corrupt, or cannot be decoded.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CorruptData(String);
+
 /// Decodes the log record stored at `index`, and encodes it again.
 ///
 /// # Errors
 /// Fails if the record is corrupt or cannot be decoded.
-pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, String> {
-    unseal_entry(index, record).map(|entry| seal(&index.to_le_bytes(), &format::Entry::from(entry))).map_err(error_text)
+pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, CorruptData> {
+    unseal_entry(index, record).map(|entry| seal(&index.to_le_bytes(), &format::Entry::from(entry))).map_err(corrupt)
 }
 
 /// Decodes a record from the log's metadata table, and encodes it again. `key_index` selects the record's key from
@@ -146,7 +151,7 @@ pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, String> {
 ///
 /// # Errors
 /// Fails if the record is corrupt or cannot be decoded.
-pub fn meta_record(key_index: usize, record: &[u8]) -> Result<Vec<u8>, String> {
+pub fn meta_record(key_index: usize, record: &[u8]) -> Result<Vec<u8>, CorruptData> {
     let place = META_KEYS[key_index % META_KEYS.len()];
     let again = match key_index % META_KEYS.len() {
         0 => unseal::<format::Vote>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
@@ -154,7 +159,7 @@ pub fn meta_record(key_index: usize, record: &[u8]) -> Result<Vec<u8>, String> {
         2 => unseal::<Option<format::LogId>>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
         _ => unseal::<Stamp>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
     };
-    again.map_err(error_text)
+    again.map_err(corrupt)
 }
 
 /// The keys of the log's metadata table.
@@ -181,9 +186,9 @@ pub fn snapshot(index: u64, state: StoreState) -> Vec<u8> {
 ///
 /// # Errors
 /// Fails if the snapshot is corrupt or cannot be decoded.
-pub fn read_snapshot(bytes: &[u8]) -> Result<(StoreState, Vec<u8>), String> {
-    let content = snapshot::decode(bytes)?;
-    let again = snapshot::encode(&content).map_err(|error| error.to_string())?.concat();
+pub fn read_snapshot(bytes: &[u8]) -> Result<(StoreState, Vec<u8>), CorruptData> {
+    let content = snapshot::decode(bytes).map_err(corrupt)?;
+    let again = snapshot::encode(&content).map_err(corrupt)?.concat();
     Ok((content.state, again))
 }
 
@@ -205,6 +210,6 @@ fn twice<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<[Vec<u8>; 2]> 
     Some([once, again])
 }
 
-fn error_text(why: crate::checksum::Unreadable) -> String {
-    why.to_string()
+fn corrupt(why: impl ToString) -> CorruptData {
+    CorruptData(why.to_string())
 }

@@ -111,7 +111,7 @@ fn replay_log(newest: Option<Content>, loaded: &Loaded) -> Applied {
 
 fn recovered_state(mut state: StoreState, recovery: &ForcedRecovery) -> Result<StoreState, String> {
     state.restore(recovery.clock);
-    for txn in (recovery.begin)(&state.read(&Prefixes::all()), recovery.clock)? {
+    for txn in (recovery.begin)(&state.read(&Prefixes::all()), recovery.clock).map_err(|error| error.to_string())? {
         match state.apply(Command::Txn(txn)).committed() {
             Committed::Done(_) => (),
             other => return Err(format!("cannot bootstrap a new cluster from this data: {other:?}")),

@@ -1,6 +1,6 @@
 //! Settings of the journal store.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, io, sync::Arc, time::Duration};
 
 use tenure_store::{PROGRESS_INTERVAL, Snapshot, TimeoutScale, Txn};
 
@@ -51,7 +51,7 @@ pub struct Recovery {
     pub clock: fn() -> u64,
     /// Returns the transactions to commit during a recovery, before the store serves clients again. The arguments are
     /// the state that the database still has, and the time of the recovery in Unix seconds.
-    pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
+    pub begin: fn(&Snapshot, u64) -> io::Result<Vec<Txn>>,
 }
 
 /// Callbacks for events in the journal. They must not block.

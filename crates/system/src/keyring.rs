@@ -21,13 +21,18 @@ use tenure_document::flow::{
 /// A 256-bit key.
 pub type KeyBytes = [u8; 32];
 
+/// The cluster's keys cannot be read from the store, or cannot be decrypted.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct KeysUnavailable(pub String);
+
 /// Provides a node with the cluster's keys.
 pub trait KeySource: Send + Sync {
     /// Returns a keyring that contains the named key, if the cluster has that key.
-    fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>>;
+    fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, KeysUnavailable>>;
 
     /// Reads the keys that seal rejected records from the store, and creates them if necessary.
-    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, String>>;
+    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, KeysUnavailable>>;
 
     /// Returns the keys that [`KeySource::load_record_keys`] has last read.
     fn record_keys(&self) -> Option<Arc<Keyring>>;
@@ -148,7 +153,7 @@ pub async fn opened<D: HasSecrets>(mut document: D, keys: &dyn KeySource) -> Res
     });
     needed.dedup();
     for key in needed {
-        keys.keyring_with(&key).await.map_err(|why| cannot_decrypt(&why))?.open(&mut document);
+        keys.keyring_with(&key).await.map_err(|why| cannot_decrypt(&why.0))?.open(&mut document);
     }
     if document.has_secret(Secret::is_sealed) {
         return Err(cannot_decrypt("it was not sealed with any key of this cluster; apply the document again"));

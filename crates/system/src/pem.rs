@@ -32,6 +32,11 @@ const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 /// environment does not change.
 static COPIES: Mutex<BTreeMap<String, File>> = Mutex::new(BTreeMap::new());
 
+/// A PEM file cannot be read or used. The message names the setting and the file.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct UnusablePem(pub String);
+
 /// Loads the certificate and private key to present to a TLS peer. Each file is given as a pair: the name of its
 /// setting, which appears in error messages, and its path.
 ///
@@ -41,19 +46,19 @@ pub fn own(
     (cert_name, certificate): (&str, &str),
     (key_name, key): (&str, &str),
     provider: &CryptoProvider,
-) -> Result<SingleCertAndKey, String> {
+) -> Result<SingleCertAndKey, UnusablePem> {
     let unusable = |error: &dyn fmt::Display| {
-        format!(
+        UnusablePem(format!(
             "{key_name} {key}: {error}; if the key is encrypted, decrypt it with: openssl pkey -in {key} -out \
              plain.key"
-        )
+        ))
     };
     let secret = PrivateKeyDer::from_pem_slice(&read(key_name, key)?).map_err(|error| unusable(&described(&error)))?;
     let secret = provider.key_provider.load_private_key(secret).map_err(|error| unusable(&error))?;
     let own = CertifiedKey::new(certificates(cert_name, certificate)?, secret);
     match own.keys_match() {
         Err(rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
-            Err(format!("{key_name} {key} is not the key of {cert_name} {certificate}"))
+            Err(UnusablePem(format!("{key_name} {key} is not the key of {cert_name} {certificate}")))
         }
         // Accept any other result. rustls cannot check whether a key matches an X.509 version 1 certificate, so the
         // server has to detect such a mismatch.
@@ -77,12 +82,14 @@ pub fn pkcs8_key(text: &str) -> Result<Vec<u8>, &'static str> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or contains no certificate.
-pub fn certificates(parameter: &str, file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn certificates(parameter: &str, file: &str) -> Result<Vec<CertificateDer<'static>>, UnusablePem> {
     let text = read(parameter, file)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
-        Ok(found) if found.is_empty() => Err(format!("{parameter} {file}: the file contains no certificate")),
-        found => found.map_err(|error| format!("{parameter} {file}: {}", described(&error))),
+        Ok(found) if found.is_empty() => {
+            Err(UnusablePem(format!("{parameter} {file}: the file contains no certificate")))
+        }
+        found => found.map_err(|error| UnusablePem(format!("{parameter} {file}: {}", described(&error)))),
     }
 }
 
@@ -91,11 +98,11 @@ pub fn certificates(parameter: &str, file: &str) -> Result<Vec<CertificateDer<'s
 ///
 /// # Errors
 /// Fails if `file` names a variable that cannot be read.
-pub fn path(parameter: &str, file: &str) -> Result<PathBuf, String> {
+pub fn path(parameter: &str, file: &str) -> Result<PathBuf, UnusablePem> {
     if variable(parameter, file)?.is_none() {
         return Ok(file.into());
     }
-    let failed = |error: io::Error| format!("{parameter} {file}: cannot create a file in memory: {error}");
+    let failed = |error: io::Error| UnusablePem(format!("{parameter} {file}: cannot create a file in memory: {error}"));
     let mut copies = COPIES.lock();
     let copy = match copies.entry(file.to_owned()) {
         Entry::Occupied(known) => known.into_mut(),
@@ -110,21 +117,21 @@ fn in_memory(contents: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-fn read(parameter: &str, file: &str) -> Result<Vec<u8>, String> {
+fn read(parameter: &str, file: &str) -> Result<Vec<u8>, UnusablePem> {
     let text = match variable(parameter, file)? {
         Some(name) => secret::resolve(&name).map(|text| with_line_breaks(&text).into_bytes()).map_err(|it| it.detail),
         None => bounded::read_without_waiting(file, MAX_FILE_BYTES).map_err(|error| error.to_string()),
     };
-    text.map_err(|why| format!("{parameter} {file}: {why}"))
+    text.map_err(|why| UnusablePem(format!("{parameter} {file}: {why}")))
 }
 
 /// Returns the variable that `file` names, if any. Fails if `file` is itself PEM text, which errors must not quote.
-fn variable(parameter: &str, file: &str) -> Result<Option<Secret>, String> {
+fn variable(parameter: &str, file: &str) -> Result<Option<Secret>, UnusablePem> {
     if file.contains("-----BEGIN") {
-        return Err(format!(
+        return Err(UnusablePem(format!(
             "{parameter}: expected a path, but found the contents of a PEM file; put the contents in an environment \
              variable, and write env:NAME instead of the path"
-        ));
+        )));
     }
     Ok(secret::variable_for_file(file))
 }
@@ -168,7 +175,7 @@ mod tests {
         std::fs::write(&file, "-----BEGIN PRIVATE KEY----- c2VjcmV0").unwrap();
         let name = file.path().to_str().unwrap();
         let expected = format!("ca {name}: a BEGIN line is malformed, so the PEM text may have lost its line breaks");
-        assert_eq!(certificates("ca", name).unwrap_err(), expected);
+        assert_eq!(certificates("ca", name).unwrap_err().0, expected);
     }
 
     #[test]

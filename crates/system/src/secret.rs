@@ -63,43 +63,51 @@ pub fn protect_file(path: &Path) {
     CLUSTER.write().file = Some(path.to_owned());
 }
 
+/// What a variable or a file would reveal. The message follows the name of that variable or file.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ProtectedSecret {
+    /// The cluster's secret.
+    #[error("holds the cluster's secret, which flows and catalogs may not read")]
+    Cluster,
+    /// The store's password.
+    #[error("holds the store's password, which flows and catalogs may not read")]
+    StorePassword,
+}
+
 /// Fails if flows and catalogs may not read `file` or `content`, because that would reveal the cluster's secret or the
 /// store's password.
-pub fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), String> {
+pub fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), ProtectedSecret> {
     let cluster = CLUSTER.read();
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let is_file =
         |own: Option<&Path>| file.zip(own).is_some_and(|(read, own)| identity(Path::new(read)) == identity(own));
     let contains = |value: &[u8]| memchr::memmem::find(content, value).is_some();
     if is_file(cluster.file.as_deref()) || cluster.values.iter().any(|value| contains(value)) {
-        return Err(CLUSTER_SECRET_ERROR.to_owned());
+        return Err(ProtectedSecret::Cluster);
     }
     let store = STORE.read();
     if is_file(store.file.as_deref()) || store.variable.as_ref().is_some_and(|(_, entry)| contains(entry.as_bytes())) {
-        return Err(STORE_PASSWORD_ERROR.to_owned());
+        return Err(ProtectedSecret::StorePassword);
     }
     Ok(())
 }
 
-const CLUSTER_SECRET_ERROR: &str = "holds the cluster's secret, which flows and catalogs may not read";
-const STORE_PASSWORD_ERROR: &str = "holds the store's password, which flows and catalogs may not read";
-
 fn read_variable(name: &str) -> Result<String, String> {
     if name == CLUSTER_VARIABLE {
-        return Err(CLUSTER_SECRET_ERROR.to_owned());
+        return Err(ProtectedSecret::Cluster.to_string());
     }
     if STORE.read().variable.as_ref().is_some_and(|(own, _)| *own == name) {
-        return Err(STORE_PASSWORD_ERROR.to_owned());
+        return Err(ProtectedSecret::StorePassword.to_string());
     }
     let value = std::env::var(name).map_err(|_| "is not set on this node (or is not valid UTF-8)")?;
-    check_not_protected(None, value.as_bytes()).map(|()| value)
+    check_not_protected(None, value.as_bytes()).map(|()| value).map_err(|error| error.to_string())
 }
 
 fn read_file(path: &str) -> Result<String, String> {
     let bytes = bounded::read_without_waiting(path, MAX_FILE_BYTES)
         .map_err(|error| format!("cannot be read on this node: {error}"))?;
     let text = encoding::text_of(&bytes).ok_or("is not text; save it as UTF-8")?;
-    check_not_protected(Some(path), text.as_bytes()).map(|()| text.into_owned())
+    check_not_protected(Some(path), text.as_bytes()).map(|()| text.into_owned()).map_err(|error| error.to_string())
 }
 
 /// Returns the secret's value, without any byte order mark or surrounding white space.
@@ -199,7 +207,7 @@ mod tests {
         protect(b"c1u5ter-5ecret-0123456789abcdef0123456789");
         let copy = in_file(b"A=1\0TENURE_SECRET=c1u5ter-5ecret-0123456789abcdef0123456789\0");
         for refused in [copy, resolve(&Secret::Env(CLUSTER_VARIABLE.into()))] {
-            assert!(refused.unwrap_err().detail.ends_with(CLUSTER_SECRET_ERROR));
+            assert!(refused.unwrap_err().detail.ends_with(&ProtectedSecret::Cluster.to_string()));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A simulated server. It has no disk, so it keeps no state when its process ends.
 
 use std::{
+    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -73,7 +74,7 @@ fn lock(slot: &Mutex<Slot>) -> MutexGuard<'_, Slot> {
 }
 
 /// Returns the first commits after a data loss. There are several, so that a recovery can be interrupted between them.
-fn begin(_left: &Snapshot, clock: u64) -> Result<Vec<Txn>, String> {
+fn begin(_left: &Snapshot, clock: u64) -> io::Result<Vec<Txn>> {
     Ok(["r/1", "r/2", "r/3"].map(|key| Txn::new().put(key, clock.to_string().into_bytes())).into())
 }
 

@@ -232,7 +232,7 @@ impl Trial {
             return usage(format!("--position has no effect, because the codec of {id} has no `position`"));
         }
         if let Some(position) = &self.position {
-            source.check_position(position, None).map_err(Failure::Usage)?;
+            source.check_position(position, None).map_err(|error| Failure::Usage(error.to_string()))?;
         }
         match (&self.body, source.capabilities().is_pushed) {
             (Some(path), true) => {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tenure_document::{
     flow::reason::{Code, Reason},
     id::Revision,
+    parse_error::ParseError,
     token::Token,
 };
 
@@ -292,12 +293,12 @@ impl fmt::Display for State {
 }
 
 impl FromStr for State {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<State, String> {
+    fn from_str(text: &str) -> Result<State, ParseError> {
         State::ALL.into_iter().find(|s| s.as_str() == text).ok_or_else(|| {
             let names: Vec<&str> = State::ALL.iter().map(|s| s.as_str()).collect();
-            format!("{text:?} is not a state; expected one of {}", names.join(", "))
+            ParseError(format!("{text:?} is not a state; expected one of {}", names.join(", ")))
         })
     }
 }
@@ -562,6 +563,6 @@ pub(crate) mod tests {
             assert_eq!(state.as_str().parse::<State>(), Ok(state));
             assert_eq!(serde_json::to_value(state).unwrap(), state.as_str());
         }
-        assert!("runing".parse::<State>().unwrap_err().contains("pending, starting"));
+        assert!("runing".parse::<State>().unwrap_err().0.contains("pending, starting"));
     }
 }

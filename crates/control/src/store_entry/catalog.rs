@@ -8,6 +8,7 @@ use tenure_document::{
     flow::spec::{HasSecrets, Secret},
     id::{CatalogName, FlowId, Revision},
     moment::Rng,
+    parse_error::ParseError,
     release::Release,
 };
 
@@ -293,10 +294,11 @@ impl fmt::Display for ListDigest {
 }
 
 impl FromStr for ListDigest {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<ListDigest, String> {
-        let wrong = |_| format!("{text:?} is not a digest; `tenure catalog show` prints one, such as 7f3a91c2");
+    fn from_str(text: &str) -> Result<ListDigest, ParseError> {
+        let wrong =
+            |_| ParseError(format!("{text:?} is not a digest; `tenure catalog show` prints one, such as 7f3a91c2"));
         u32::from_str_radix(text, 16).map(ListDigest).map_err(wrong)
     }
 }

@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
-use tenure_document::id::FlowId;
+use tenure_document::{id::FlowId, parse_error::ParseError};
 
 /// A way in which a changed flow no longer stores what it stored before.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -109,10 +109,10 @@ impl Harm {
 }
 
 impl FromStr for Harm {
-    type Err = String;
+    type Err = ParseError;
 
     /// Reads a value of `--accept`.
-    fn from_str(text: &str) -> Result<Harm, String> {
+    fn from_str(text: &str) -> Result<Harm, ParseError> {
         let (code, column) = text.trim().split_once(':').map_or((text.trim(), None), |(code, name)| (code, Some(name)));
         let code = code.to_ascii_lowercase().replace('-', "_");
         match (Harm::ACCEPTABLE.into_iter().find(|harm| harm.code() == code), column) {
@@ -120,7 +120,9 @@ impl FromStr for Harm {
             (Some(Harm::EmptyColumn(_)), Some(name)) if !name.is_empty() => Ok(Harm::EmptyColumn(name.to_owned())),
             _ => {
                 let codes = Harm::ACCEPTABLE.each_ref().map(Harm::code).join(", ");
-                Err(format!("{text:?} is not a harm that can be accepted; use one of {codes}, or empty_column:NAME"))
+                Err(ParseError(format!(
+                    "{text:?} is not a harm that can be accepted; use one of {codes}, or empty_column:NAME"
+                )))
             }
         }
     }

@@ -147,7 +147,9 @@ impl hyper::body::Body for Download {
             return Poll::Ready(Some(Err(this.failed(Code::Quiet, &why))));
         }
         let next = ready!(polled).map_err(|_| io::Error::other("the transfer has stopped on this server"))?;
-        let Some(chunk) = next.map_err(|why| this.failed(Code::SourceClosed, &why))? else { return Poll::Ready(None) };
+        let Some(chunk) = next.map_err(|why| this.failed(Code::SourceClosed, &why.to_string()))? else {
+            return Poll::Ready(None);
+        };
         this.stalled_since = None;
         this.meter.copied(chunk.len());
         Poll::Ready(Some(Ok(Frame::data(chunk))))

@@ -13,6 +13,7 @@ pub use self::{choice::TemplateChoice, placeholder::TemplatePiece, template::Tem
 use crate::{
     flow::spec::{HasSecrets, NextPage, Secret, Span, SpecProblem, Values},
     id::CatalogName,
+    parse_error::ParseError,
 };
 
 /// Minimum interval between two reads.
@@ -276,12 +277,12 @@ impl Percent {
 }
 
 impl TryFrom<String> for Percent {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<Percent, String> {
+    fn try_from(text: String) -> Result<Percent, ParseError> {
         let number = text.strip_suffix('%').and_then(|number| number.trim().parse().ok());
         let share = number.filter(|number| (0.0..=100.0).contains(number)).map(Percent);
-        share.ok_or_else(|| format!("{text:?} is not a percentage; write a value from 0% to 100%"))
+        share.ok_or_else(|| ParseError(format!("{text:?} is not a percentage; write a value from 0% to 100%")))
     }
 }
 

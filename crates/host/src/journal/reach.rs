@@ -70,7 +70,7 @@ fn find<'a>(
 ) -> Result<(Table<'a>, String), String> {
     match database {
         tenure_config::JournalDatabase::Postgres(postgres) => {
-            let server = Arc::new(postgres.server(scale.rpc_timeout())?);
+            let server = Arc::new(postgres.server(scale.rpc_timeout()).map_err(|error| error.0)?);
             let place = format!("{server}, table {}", postgres.table);
             let application: Arc<str> = format!("tenure/{}", options.name).into();
             let login: Login = Arc::new(move || {
@@ -84,7 +84,7 @@ fn find<'a>(
             Ok((Table::Postgres(login, &postgres.table), place))
         }
         tenure_config::JournalDatabase::DynamoDb(dynamodb) => {
-            let client = dynamodb.client(scale.apply(CONNECT_TIMEOUT))?;
+            let client = dynamodb.client(scale.apply(CONNECT_TIMEOUT)).map_err(|error| error.to_string())?;
             let place = format!("{}, table {}", client.host(), dynamodb.table);
             Ok((Table::DynamoDb(Box::new(client), &dynamodb.table), place))
         }

@@ -14,6 +14,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::idle::PooledConnection;
 
+/// The connection closed before the body of a response was complete.
+#[derive(Debug, thiserror::Error)]
+#[error("the response was cut off: {0}")]
+pub struct BodyCutOff(hyper::Error);
+
 /// A streaming response body. Dropping it before its end closes the connection.
 pub struct HttpBody {
     body: Incoming,
@@ -41,14 +46,13 @@ impl HttpBody {
     ///
     /// # Errors
     /// Fails if the connection closed before the body was complete.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, BodyCutOff> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
     /// Returns the next chunk, or `None` at the end of the body.
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, String>> {
-        let frame = ready!(Pin::new(self).poll_frame(cx)).transpose();
-        let frame = frame.map_err(|error| format!("the response was cut off: {error}"))?;
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyCutOff>> {
+        let frame = ready!(Pin::new(self).poll_frame(cx)).transpose().map_err(BodyCutOff)?;
         // A trailers frame carries no body data, so it becomes an empty chunk.
         Poll::Ready(Ok(frame.map(|frame| frame.into_data().unwrap_or_default())))
     }

@@ -179,7 +179,7 @@ impl TokenRequest {
         })?;
         let (head, mut body) = response.into_parts();
         let mut received = Vec::new();
-        while let Some(more) = body.next().await.map_err(|why| self.failed(Code::SourceFailed, &why))? {
+        while let Some(more) = body.next().await.map_err(|why| self.failed(Code::SourceFailed, &why.to_string()))? {
             received.extend(more);
             if received.len() > MAX_TOKEN_RESPONSE_BYTES {
                 if !head.status.is_success() {

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, str::FromStr};
 
+use tenure_document::parse_error::ParseError;
+
 /// The labels that a flow must all have, written as `key=value` and separated by commas. The default selects every
 /// flow.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -20,12 +22,12 @@ impl LabelSelector {
 }
 
 impl FromStr for LabelSelector {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<LabelSelector, String> {
+    fn from_str(text: &str) -> Result<LabelSelector, ParseError> {
         let label = |item: String| match item.split_once('=') {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-            None => Err(format!("label: {item:?} must have the form key=value")),
+            None => Err(ParseError(format!("label: {item:?} must have the form key=value"))),
         };
         list_items(text).into_iter().map(label).collect::<Result<_, _>>().map(LabelSelector)
     }

@@ -42,7 +42,7 @@ pub fn check_seek(flow: &Flow, position: &str) -> Result<(), BackendError> {
         _ if has_session && serde_json::from_str::<[Value; 2]>(position).is_err() => invalid(
             r#"must be a JSON array of a session and a position, such as ["2026-03-01",100], because the flow sets `position.session`"#,
         ),
-        _ => source.check_position(position, None).map(drop).map_err(BackendError::Invalid),
+        _ => source.check_position(position, None).map(drop).map_err(|error| BackendError::Invalid(error.to_string())),
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use tenure_control::{cluster_state::Stored, store_entry::SealingRecord};
 use tenure_pipeline::world::World;
 use tenure_store::Store;
-use tenure_system::keyring::{KeySource, Keyring};
+use tenure_system::keyring::{KeySource, Keyring, KeysUnavailable};
 use tokio::sync::{Mutex, watch};
 use tracing::{error, info};
 
@@ -41,7 +41,7 @@ pub struct ClusterKeys {
     /// The keys of dry runs while the cluster has none. Nothing that they seal is stored.
     temporary: OnceLock<Arc<Keyring>>,
     /// The keys that seal rejected records, or the reason why this node cannot decrypt them.
-    record_keys: watch::Sender<Option<Result<Arc<Keyring>, String>>>,
+    record_keys: watch::Sender<Option<Result<Arc<Keyring>, KeysUnavailable>>>,
     /// Held while reading the keys from the store, so that a thousand flows starting together cause only one read.
     read_lock: Mutex<()>,
 }
@@ -78,14 +78,14 @@ impl ClusterKeys {
         .await
     }
 
-    async fn read_record_keys(&self) -> Result<Arc<Keyring>, String> {
+    async fn read_record_keys(&self) -> Result<Arc<Keyring>, KeysUnavailable> {
         let keyring = match self.existing_or_new(keys::RECORD_KEYS).await {
             Ok(keyring) => Ok(Arc::new(keyring)),
             Err(BackendError::WrongState(why)) => {
                 error!("rejected records that contain secrets will not be replayable, because {why}");
-                Err(why)
+                Err(KeysUnavailable(why))
             }
-            Err(unavailable) => return Err(unavailable.to_string()),
+            Err(unavailable) => return Err(KeysUnavailable(unavailable.to_string())),
         };
         self.record_keys.send_replace(Some(keyring.clone()));
         keyring
@@ -189,28 +189,32 @@ impl ClusterKeys {
     }
 }
 
+fn timed_out() -> KeysUnavailable {
+    KeysUnavailable(STORE_TIMED_OUT.to_owned())
+}
+
 impl KeySource for ClusterKeys {
-    fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
+    fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, KeysUnavailable>> {
         Box::pin(async move {
             let known = || self.known.borrow().clone().filter(|keyring| keyring.has(key));
             if let Some(keyring) = known().or_else(|| self.temporary.get().filter(|it| it.has(key)).cloned()) {
                 return Ok(keyring);
             }
-            let _guard = self.world.timeout(STORE_TIMEOUT, self.read_lock.lock()).await.ok_or(STORE_TIMED_OUT)?;
+            let _guard = self.world.timeout(STORE_TIMEOUT, self.read_lock.lock()).await.ok_or_else(timed_out)?;
             if let Some(keyring) = known() {
                 return Ok(keyring);
             }
-            let stored = self.stored().await.map_err(|error| error.to_string())?;
-            let keyring = Arc::new(stored.ok_or("the cluster has no sealing keys")?);
+            let stored = self.stored().await.map_err(|error| KeysUnavailable(error.to_string()))?;
+            let keyring = Arc::new(stored.ok_or_else(|| KeysUnavailable("the cluster has no sealing keys".into()))?);
             self.known.send_replace(Some(Arc::clone(&keyring)));
             Ok(keyring)
         })
     }
 
-    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, String>> {
+    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, KeysUnavailable>> {
         Box::pin(async move {
             let changes = self.record_keys.subscribe();
-            let _guard = self.world.timeout(STORE_TIMEOUT, self.read_lock.lock()).await.ok_or(STORE_TIMED_OUT)?;
+            let _guard = self.world.timeout(STORE_TIMEOUT, self.read_lock.lock()).await.ok_or_else(timed_out)?;
             // A thousand flows must not each wait for a read that has just finished, or that will fail again.
             let known = self.record_keys.borrow().clone();
             match known.filter(|known| known.is_err() || changes.has_changed().is_ok_and(identity)) {

@@ -69,24 +69,31 @@ enum ServerKind {
     Primary,
 }
 
+/// A connection string is invalid, or a file that it names cannot be used. The message never contains the password.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidConnectionString(pub String);
+
 impl Address {
     /// Parses a connection string and reads the files that it names.
     pub fn parse(text: &str) -> Result<Address, Reason> {
-        let address = Address::parse_without_files(text).map_err(refuses)?;
+        let address = Address::parse_without_files(text).map_err(|error| refuses(error.0))?;
         // Report a bad certificate file now, before any time is spent waiting for a server.
         address.tls.connector().map_err(refuses)?;
         Ok(address)
     }
 
     /// Parses a connection string without reading any files.
-    pub fn parse_without_files(text: &str) -> Result<Address, String> {
-        let given = ConnectionParameters::read(text)?;
+    pub fn parse_without_files(text: &str) -> Result<Address, InvalidConnectionString> {
+        let given = ConnectionParameters::read(text).map_err(InvalidConnectionString)?;
         if given.get("passfile").is_some() {
-            return Err("cannot use the connection string parameter passfile: it is supported only for the store; \
+            return Err(InvalidConnectionString(
+                "cannot use the connection string parameter passfile: it is supported only for the store; \
                 put the password in the connection string"
-                .to_owned());
+                    .to_owned(),
+            ));
         }
-        Address::from_parameters(&given)
+        Address::from_parameters(&given).map_err(InvalidConnectionString)
     }
 
     /// Reads the store's connection string, and the files that it names. The password may also come from

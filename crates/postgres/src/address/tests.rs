@@ -8,7 +8,7 @@ use super::*;
 
 /// Returns the text that a user would see: the address, or the error.
 fn shown(text: &str) -> String {
-    Address::parse_without_files(text).map_or_else(|wrong| wrong, |address| address.to_string())
+    Address::parse_without_files(text).map_or_else(|wrong| wrong.0, |address| address.to_string())
 }
 
 fn password(text: &str) -> Option<Vec<u8>> {

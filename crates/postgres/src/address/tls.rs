@@ -144,8 +144,9 @@ impl Tls {
             .dangerous()
             .with_custom_certificate_verifier(judge);
         let mut config = match &self.client_cert {
-            Some((certificate, key)) if self.mode != Mode::Disable => config
-                .with_client_cert_resolver(Arc::new(pem::own(("sslcert", certificate), ("sslkey", key), &provider)?)),
+            Some((certificate, key)) if self.mode != Mode::Disable => config.with_client_cert_resolver(Arc::new(
+                pem::own(("sslcert", certificate), ("sslkey", key), &provider).map_err(|error| error.0)?,
+            )),
             _ => config.with_no_client_auth(),
         };
         config.enable_sni = self.enable_sni;
@@ -173,7 +174,7 @@ impl Tls {
                 // If `sslmode` also allows unencrypted connections, an unreadable root certificate file is not an
                 // error. Skip certificate verification instead.
                 Err(_) if self.mode != Mode::Require => return unverified(),
-                known => known?,
+                known => known.map_err(|error| error.0)?,
             },
         };
         let mut system = RootCertStore::empty();

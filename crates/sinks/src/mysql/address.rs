@@ -130,8 +130,9 @@ impl Tls {
         let Some(certificate) = &self.certificate else { return Ok(Some(options)) };
         let key = self.key.as_ref().unwrap_or(certificate);
         // The driver reads these files again, but its errors do not name them.
-        pem::own(("ssl-cert", certificate), ("ssl-key", key), &ring::default_provider())?;
-        let (certificate, key) = (pem::path("ssl-cert", certificate)?, pem::path("ssl-key", key)?);
+        pem::own(("ssl-cert", certificate), ("ssl-key", key), &ring::default_provider()).map_err(|error| error.0)?;
+        let path = |parameter, file| pem::path(parameter, file).map_err(|error| error.0);
+        let (certificate, key) = (path("ssl-cert", certificate)?, path("ssl-key", key)?);
         Ok(Some(options.with_client_identity(Some(ClientIdentity::new(certificate.into(), key.into())))))
     }
 
@@ -149,7 +150,7 @@ impl Tls {
 
     fn authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         if let Some(file) = &self.ca {
-            return pem::certificates("ssl-ca", file);
+            return pem::certificates("ssl-ca", file).map_err(|error| error.0);
         }
         let mut system = rustls_native_certs::load_native_certs().certs;
         // One invalid certificate would make the driver refuse all of them.

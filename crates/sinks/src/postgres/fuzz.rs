@@ -2,7 +2,7 @@
 //! server.
 
 use tenure_codec::record::Cell;
-use tenure_postgres::address::Address;
+use tenure_postgres::address::{Address, InvalidConnectionString};
 
 use super::{
     encode,
@@ -57,7 +57,7 @@ pub struct ParsedAddress {
 ///
 /// # Errors
 /// Returns the message that a user would see if the string is invalid.
-pub fn address(url: &str) -> Result<ParsedAddress, String> {
+pub fn address(url: &str) -> Result<ParsedAddress, InvalidConnectionString> {
     let address = Address::parse_without_files(url)?;
     let (password, encrypted) = address.secrets();
     Ok(ParsedAddress { shown: address.to_string(), password: password.map(<[u8]>::to_vec), encrypted })

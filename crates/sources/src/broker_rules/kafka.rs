@@ -137,7 +137,7 @@ impl TopicRules for TopicPosition {
         }
         let partitions = topic.offsets.keys().chain(topic.unavailable.keys()).copied();
         let parsed = TopicPosition::covering(stored.unwrap_or_default(), partitions);
-        let mut position = parsed.map_err(|problem| position_lost(format!("the position {problem}")))?;
+        let mut position = parsed.map_err(|problem| position_lost(problem.to_string()))?;
         position.update(source, topic)?;
         Ok(position)
     }

@@ -258,7 +258,7 @@ fn a_seek_on_a_broker_source_is_classified_as_forward_backward_or_invalid() {
     let seek = |position| kafka().check_position(position, Some(r#"{"next":{"0":5,"1":5}}"#));
     let directions = ["0:1, 1=5", "LATEST", "0:1,1:9"].map(|position| seek(position).unwrap());
     assert_eq!(directions, [Some(Ordering::Less), Some(Ordering::Greater), None]);
-    assert!(seek("0:1").unwrap_err().contains("partition 1"));
+    assert!(seek("0:1").unwrap_err().to_string().contains("partition 1"));
     assert!(seek("7").is_err() && seek("0:-1,1:1").is_err());
     assert_eq!(nats().check_position("9", Some("[10,7]")), Ok(Some(Ordering::Less)));
     assert!(nats().check_position("-1", None).is_err() && mqtt("a").check_position("1", None).is_err());

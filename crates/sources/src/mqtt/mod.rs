@@ -87,7 +87,7 @@ impl MqttConnection {
         session_ttl: Option<Duration>,
     ) -> Result<(Self, bool), Reason> {
         let source: &MqttSource = opening.settings();
-        let server = source.server().map_err(failed)?;
+        let server = source.server().map_err(|error| failed(error.0))?;
         let mut socket = BrokerSocket::connect(&server.address).await?;
         if server.is_tls {
             let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];

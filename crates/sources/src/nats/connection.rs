@@ -58,7 +58,7 @@ pub(super) struct NatsConnection {
 impl NatsConnection {
     /// Logs in to the first of the flow's servers that accepts the login.
     pub(super) async fn open(opening: &BrokerOpening) -> Result<NatsConnection, Reason> {
-        let servers = opening.settings::<NatsSource>().servers().map_err(failed)?;
+        let servers = opening.settings::<NatsSource>().servers().map_err(|error| failed(error.0))?;
         first_server(servers.into_iter().map(|server| NatsConnection::open_at(opening, server))).await
     }
 

@@ -95,7 +95,8 @@ impl Appender {
             return Ok(false);
         }
         let surviving = self.shared.applied().replica.state.read(&Prefixes::all());
-        let commits = (recovery.begin)(&surviving, clock).map_err(|why| Unreadable::Damaged { why })?;
+        let commits =
+            (recovery.begin)(&surviving, clock).map_err(|error| Unreadable::Damaged { why: error.to_string() })?;
         for commit in commits {
             let (pieces, last) = pieces::entries(vec![Command::Txn(commit)]);
             for entry in pieces.into_iter().chain([last]) {

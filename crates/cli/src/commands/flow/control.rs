@@ -112,7 +112,7 @@ impl Selection {
             return send_to_each(client, action.verb(), &self.ids, action.options()).await;
         }
         let labels = self.labels.join(",");
-        let selector: LabelSelector = labels.parse().map_err(Failure::Usage)?;
+        let selector = labels.parse::<LabelSelector>().map_err(|error| Failure::Usage(error.0))?;
         // The hold changes first, so that the list has every flow that was created before that change.
         let (concerns_hold, other_holds) = self.change_hold(client, action, &selector).await?;
         let (_, flows) = client.flows(&[("label", labels.clone())]).await?;

@@ -4,7 +4,7 @@ use std::{cmp::Ordering, collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_BROKER_POSITION_BYTES, direction, named_start};
+use super::{InvalidPosition, MAX_BROKER_POSITION_BYTES, direction, named_start};
 use crate::flow::spec::KafkaSource;
 
 const POSITION_FORMS: &str =
@@ -46,12 +46,10 @@ impl TopicPosition {
     }
 
     /// Parses a position. A user's list must name all `partitions`, because an omitted one would be read from its start.
-    pub fn covering(text: &str, mut partitions: impl Iterator<Item = i32>) -> Result<TopicPosition, String> {
-        let position = TopicPosition::parse(text).ok_or(POSITION_FORMS)?;
+    pub fn covering(text: &str, mut partitions: impl Iterator<Item = i32>) -> Result<TopicPosition, InvalidPosition> {
+        let position = TopicPosition::parse(text).ok_or(InvalidPosition::Malformed(POSITION_FORMS))?;
         match partitions.find(|partition| is_list(text) && !position.next.contains_key(partition)) {
-            Some(partition) => {
-                Err(format!("has no offset for partition {partition}; list all of the flow's partitions"))
-            }
+            Some(partition) => Err(InvalidPosition::MissingPartition(partition)),
             None => Ok(position),
         }
     }
@@ -82,7 +80,11 @@ pub(crate) fn seek_position(text: &str) -> String {
 }
 
 /// See [`SourceSettings::check_position`](crate::flow::spec::SourceSettings::check_position).
-pub(crate) fn check_seek(source: &KafkaSource, text: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
+pub(crate) fn check_seek(
+    source: &KafkaSource,
+    text: &str,
+    current: Option<&str>,
+) -> Result<Option<Ordering>, InvalidPosition> {
     if let Some(start) = named_start(text) {
         return Ok(Some(direction(start)));
     }

@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, fmt};
 
-use super::{direction, named_start};
+use super::{InvalidPosition, direction, named_start};
 
 /// The part of an error that describes the valid positions.
 pub const POSITION_FORMS: &str =
@@ -70,10 +70,10 @@ impl fmt::Display for StreamPosition {
 }
 
 /// See [`SourceSettings::check_position`](crate::flow::spec::SourceSettings::check_position).
-pub(crate) fn check_seek(position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
+pub(crate) fn check_seek(position: &str, current: Option<&str>) -> Result<Option<Ordering>, InvalidPosition> {
     if let Some(start) = named_start(position) {
         return Ok(Some(direction(start)));
     }
-    let sequence = StreamPosition::parse(position).ok_or(POSITION_FORMS)?.sequence();
+    let sequence = StreamPosition::parse(position).ok_or(InvalidPosition::Malformed(POSITION_FORMS))?.sequence();
     Ok(current.and_then(StreamPosition::parse).map(|current| sequence.cmp(&current.sequence())))
 }

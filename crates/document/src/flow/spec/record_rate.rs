@@ -5,6 +5,8 @@ use std::{fmt, num::NonZeroU32, str::FromStr, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
+use crate::parse_error::ParseError;
+
 /// The spellings of each unit, and its length in seconds. The first spelling is the one that Tenure writes.
 const UNITS: [(&[&str], u32); 3] =
     [(&["s", "sec", "second"], 1), (&["m", "min", "minute"], 60), (&["h", "hour"], 3600)];
@@ -31,9 +33,9 @@ impl RecordRate {
 }
 
 impl FromStr for RecordRate {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<RecordRate, String> {
+    fn from_str(text: &str) -> Result<RecordRate, ParseError> {
         let parsed = text.split_once('/').and_then(|(records, unit)| {
             let is_unit = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(unit.trim()));
             Some(RecordRate {
@@ -42,7 +44,9 @@ impl FromStr for RecordRate {
             })
         });
         parsed.ok_or_else(|| {
-            format!("{text:?} is not a rate; write a whole number above 0 and a unit, such as 50/s, 600/m or 1000/h")
+            ParseError(format!(
+                "{text:?} is not a rate; write a whole number above 0 and a unit, such as 50/s, 600/m or 1000/h"
+            ))
         })
     }
 }

@@ -8,6 +8,8 @@ use serde::{
     de::{Error, Visitor},
 };
 
+use crate::parse_error::ParseError;
+
 /// A duration: a whole number followed by `ms`, `s`, `m` or `h`, such as `500ms`, `30s`, `5m` or `2h`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
 #[serde(into = "String")]
@@ -19,18 +21,18 @@ impl Span {
     ///
     /// # Errors
     /// Returns a message that shows the accepted forms.
-    pub fn period(text: &str) -> Result<Span, String> {
+    pub fn period(text: &str) -> Result<Span, ParseError> {
         let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
         let parsed = days.map(|days| Span(Duration::from_secs(u64::from(days) * 24 * 3600))).or(text.parse().ok());
-        parsed.ok_or_else(|| format!("{text:?} is not a duration; write one such as 30m, 12h or 7d"))
+        parsed.ok_or_else(|| ParseError(format!("{text:?} is not a duration; write one such as 30m, 12h or 7d")))
     }
 }
 
 impl FromStr for Span {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Span, String> {
-        let bad = || format!("{text:?} is not a duration; write one such as 500ms, 30s, 5m or 2h");
+    fn from_str(text: &str) -> Result<Span, ParseError> {
+        let bad = || ParseError(format!("{text:?} is not a duration; write one such as 500ms, 30s, 5m or 2h"));
         let digits = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(bad)?;
         let number: u64 = text[..digits].parse().map_err(|_| bad())?;
         let unit = match &text[digits..] {

@@ -26,7 +26,7 @@ use tenure_pipeline::{
     unsealing::Unsealing,
     world::World,
 };
-use tenure_system::keyring::{KeySource, Keyring};
+use tenure_system::keyring::{KeySource, Keyring, KeysUnavailable};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
@@ -69,11 +69,11 @@ pub(crate) static KEYRING: LazyLock<Keyring> = LazyLock::new(Keyring::random);
 struct TestKeys;
 
 impl KeySource for TestKeys {
-    fn keyring_with<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
+    fn keyring_with<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, KeysUnavailable>> {
         self.load_record_keys()
     }
 
-    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, String>> {
+    fn load_record_keys(&self) -> BoxFuture<'_, Result<Arc<Keyring>, KeysUnavailable>> {
         Box::pin(std::future::ready(Ok(Arc::new(Keyring::clone(&KEYRING)))))
     }
 

@@ -6,7 +6,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{EpochUnit, Expression};
-use crate::flow::spec::{Document, ProblemList, is_default};
+use crate::{
+    flow::spec::{Document, ProblemList, is_default},
+    parse_error::ParseError,
+};
 
 /// The name under which an expression sees the value at its column's `at`.
 const VALUE_VARIABLE: &str = "value";
@@ -47,8 +50,8 @@ impl ComputedColumn {
     ///
     /// # Errors
     /// Says what is wrong with the expression.
-    pub fn expression(&self) -> Result<Expression, String> {
-        Expression::parse(&self.expr, &Vec::from_iter(self.variables()))
+    pub fn expression(&self) -> Result<Expression, ParseError> {
+        Expression::parse(&self.expr, &Vec::from_iter(self.variables())).map_err(ParseError)
     }
 
     pub(super) fn check(&self, document: &Document, path: &str, problems: &mut ProblemList) {
@@ -64,7 +67,7 @@ impl ComputedColumn {
             }
         }
         if let Err(problem) = self.expression() {
-            problems.add(format!("{path}.expr"), problem);
+            problems.add(format!("{path}.expr"), problem.0);
         }
     }
 }

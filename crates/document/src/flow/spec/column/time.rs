@@ -93,7 +93,7 @@ impl FormatColumn {
         }
         let Some(format) = &self.format else { return };
         match format.parse::<TimeFormat>() {
-            Err(problem) => problems.add(format!("{path}.format"), problem),
+            Err(problem) => problems.add(format!("{path}.format"), problem.0),
             Ok(format) if self.time_at.is_some() && !format.has_time() => problems.add(
                 format!("{path}.format"),
                 "has no time of day; with `time_at`, the format must match the date, one space, and the time",

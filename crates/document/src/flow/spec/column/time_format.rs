@@ -10,6 +10,7 @@ use std::str::FromStr;
 
 use self::parts::TimeParts;
 use super::LocalZone;
+use crate::parse_error::ParseError;
 
 /// Maximum length of a column's `format`, in bytes.
 pub const MAX_TIME_FORMAT_BYTES: usize = 128;
@@ -111,11 +112,11 @@ impl Item {
 }
 
 impl FromStr for TimeFormat {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(format: &str) -> Result<TimeFormat, String> {
+    fn from_str(format: &str) -> Result<TimeFormat, ParseError> {
         if format.len() > MAX_TIME_FORMAT_BYTES {
-            return Err(format!("is too long; it must have at most {MAX_TIME_FORMAT_BYTES} bytes"));
+            return Err(ParseError(format!("is too long; it must have at most {MAX_TIME_FORMAT_BYTES} bytes")));
         }
         let (mut items, mut rest) = (Vec::new(), format.trim_ascii());
         while let Some(first) = rest.chars().next() {
@@ -128,12 +129,12 @@ impl FromStr for TimeFormat {
             let (directive, after) = rest.split_at(last.map_or(rest.len(), |(at, c)| at + c.len_utf8()));
             // The padding flags are accepted and ignored, because padding is optional.
             let name = directive.strip_prefix(['-', '_', '0']).unwrap_or(directive);
-            items.extend(Item::of(name).ok_or_else(|| unknown_directive(directive))?);
+            items.extend(Item::of(name).ok_or_else(|| ParseError(unknown_directive(directive)))?);
             rest = after;
         }
         items.dedup_by(|one, other| (*one, *other) == (Item::Space, Item::Space));
         let format = TimeFormat(items.into());
-        format.problem().map_or(Ok(format), Err)
+        format.problem().map(ParseError).map_or(Ok(format), Err)
     }
 }
 
@@ -331,7 +332,7 @@ mod tests {
             ("%F %H:%M %p", "no 12-hour clock"),
             (&"%F".repeat(65), "too long"),
         ] {
-            let error = format.parse::<TimeFormat>().unwrap_err();
+            let error = format.parse::<TimeFormat>().unwrap_err().0;
             assert!(error.contains(cause), "{format}: {error}");
         }
     }

@@ -6,7 +6,10 @@ mod tests;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::flow::spec::{Document, PositionStore, ProblemList, check::is_host_port};
+use crate::{
+    flow::spec::{Document, PositionStore, ProblemList, check::is_host_port},
+    parse_error::ParseError,
+};
 
 /// Maximum length of a name that is sent to a broker, such as a topic or a user name, in bytes.
 const MAX_NAME_BYTES: usize = 1024;
@@ -72,12 +75,15 @@ pub(super) type UrlScheme = (&'static str, bool, u16);
 impl BrokerAddress {
     /// Parses a URL that has one of `schemes`. The error names the first two schemes. It never quotes the URL, which
     /// may contain a password.
-    pub(super) fn parse(url: &str, schemes: &[UrlScheme]) -> Result<BrokerAddress, String> {
-        let invalid = || format!("must be {}://host:port, or {}://host:port for TLS", schemes[0].0, schemes[1].0);
+    pub(super) fn parse(url: &str, schemes: &[UrlScheme]) -> Result<BrokerAddress, ParseError> {
+        let invalid =
+            || ParseError(format!("must be {}://host:port, or {}://host:port for TLS", schemes[0].0, schemes[1].0));
         let (scheme, server) = url.trim().split_once("://").ok_or_else(invalid)?;
         let &(_, is_tls, port) = schemes.iter().find(|it| it.0.eq_ignore_ascii_case(scheme)).ok_or_else(invalid)?;
         if server.contains('@') {
-            return Err("cannot contain a login; use `user` and `password`, so that the password stays secret".into());
+            return Err(ParseError(
+                "cannot contain a login; use `user` and `password`, so that the password stays secret".into(),
+            ));
         }
         let address = with_port(server.trim_end_matches('/'), port).ok_or_else(invalid)?;
         Ok(BrokerAddress { address, is_tls })

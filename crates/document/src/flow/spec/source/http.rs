@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     flow::{
+        broker_position::InvalidPosition,
         guarantees::Replay,
         spec::{
             Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList, RecordForm, RowField,
@@ -323,9 +324,9 @@ impl SourceSettings for HttpSource {
         Some(format!("next:{:08x}", Rng::from_seed(1).fork(&request).next_u64() as u32))
     }
 
-    fn check_position(&self, position: &str, _current: Option<&str>) -> Result<Option<Ordering>, String> {
+    fn check_position(&self, position: &str, _current: Option<&str>) -> Result<Option<Ordering>, InvalidPosition> {
         if self.next.is_some() && !position.starts_with('/') {
-            return Err("must be the path and the query of a page, such as /items?page=2".to_owned());
+            return Err(InvalidPosition::Malformed("must be the path and the query of a page, such as /items?page=2"));
         }
         Ok(None)
     }

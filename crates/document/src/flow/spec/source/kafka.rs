@@ -12,13 +12,17 @@ use super::{
 };
 use crate::{
     flow::{
-        broker_position::kafka::{check_seek, seek_position},
+        broker_position::{
+            InvalidPosition,
+            kafka::{check_seek, seek_position},
+        },
         guarantees::Replay,
         spec::{
             Column, Conflicts, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret,
             check::check_tls_files, is_default,
         },
     },
+    parse_error::ParseError,
     version::Release,
 };
 
@@ -96,12 +100,12 @@ pub struct PartitionShare {
 }
 
 impl TryFrom<String> for PartitionShare {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<PartitionShare, String> {
+    fn try_from(text: String) -> Result<PartitionShare, ParseError> {
         match text.split_once('/').map(|(number, of)| (number.trim().parse(), of.trim().parse())) {
             Some((Ok(number), Ok(of))) if (1..=of).contains(&number) => Ok(PartitionShare { number, of }),
-            _ => Err(format!("{text:?} is not a share; for four flows, write 1/4, 2/4, 3/4 and 4/4")),
+            _ => Err(ParseError(format!("{text:?} is not a share; for four flows, write 1/4, 2/4, 3/4 and 4/4"))),
         }
     }
 }
@@ -245,7 +249,7 @@ impl SourceSettings for KafkaSource {
         Some(format!("kafka:{}", self.topic))
     }
 
-    fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
+    fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, InvalidPosition> {
         check_seek(self, position, current)
     }
 

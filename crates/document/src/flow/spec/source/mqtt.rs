@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     flow::{
+        broker_position::InvalidPosition,
         guarantees::{Replay, repeats_interrupted_batches},
         spec::{
             Codec, ConnectorInfo, Document, MetaName, PositionStore, ProblemList, RowField, Secret, Span,
@@ -18,6 +19,7 @@ use crate::{
         },
     },
     id::FlowId,
+    parse_error::ParseError,
 };
 
 const SCHEMES: &[UrlScheme] =
@@ -154,17 +156,19 @@ impl MqttSource {
     ///
     /// # Errors
     /// Returns what is wrong with the URL, which can happen only before validation.
-    pub fn server(&self) -> Result<BrokerAddress, String> {
+    pub fn server(&self) -> Result<BrokerAddress, ParseError> {
         let Some(url) = self.websocket_url() else {
             return BrokerAddress::parse(&self.url, SCHEMES);
         };
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let (server, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         if path.contains('?') {
-            return Err("cannot have a query, in which a token would not stay secret; use `user` and `password`".into());
+            return Err(ParseError(
+                "cannot have a query, in which a token would not stay secret; use `user` and `password`".into(),
+            ));
         }
         if !path.bytes().all(|byte| byte.is_ascii_graphic() && !b"#\"<>\\`{}".contains(&byte)) {
-            return Err("has a space or a special character in its path; use percent-encoding".into());
+            return Err(ParseError("has a space or a special character in its path; use percent-encoding".into()));
         }
         BrokerAddress::parse(&format!("{scheme}://{server}"), WEBSOCKET_SCHEMES)
     }
@@ -240,7 +244,7 @@ impl SourceSettings for MqttSource {
     }
 
     fn check(&self, _document: &Document, problems: &mut ProblemList) {
-        let server = self.server().map_err(|problem| problems.add("source.mqtt.url", problem));
+        let server = self.server().map_err(|problem| problems.add("source.mqtt.url", problem.0));
         let switch = server.is_ok_and(|server| !server.is_tls).then_some("an mqtts:// or wss:// URL");
         check_tls_files("source.mqtt", [&self.tls_ca, &self.tls_cert, &self.tls_key], switch, problems);
         self.check_topics(problems);
@@ -251,7 +255,7 @@ impl SourceSettings for MqttSource {
         }
         let path = "source.mqtt.session_expiry";
         match self.session_expiry.as_deref().map(Span::period) {
-            Some(Err(problem)) => problems.add(path, problem),
+            Some(Err(problem)) => problems.add(path, problem.0),
             Some(Ok(_)) if self.qos == MqttQos::AtMostOnce => problems.add(path, "has no effect with `qos: 0`"),
             Some(Ok(_)) if self.version == MqttVersion::V311 => {
                 problems.add(path, "requires version 5; with 3.1.1, the broker decides how long it keeps a session")
@@ -284,9 +288,8 @@ impl SourceSettings for MqttSource {
         Some("mqtt".to_owned())
     }
 
-    fn check_position(&self, _position: &str, _current: Option<&str>) -> Result<Option<Ordering>, String> {
-        Err("of an mqtt source cannot be set, because an MQTT broker deletes each message once it is acknowledged"
-            .into())
+    fn check_position(&self, _position: &str, _current: Option<&str>) -> Result<Option<Ordering>, InvalidPosition> {
+        Err(InvalidPosition::Mqtt)
     }
 
     fn qualifier(&self) -> Option<&'static str> {

@@ -9,10 +9,13 @@ use super::{
     BrokerAddress, BrokerStart, OnGap, SourceCapabilities, SourceSettings, TextList,
     broker::{MAX_SERVERS, UrlScheme, check_name, log_notes},
 };
-use crate::flow::{
-    broker_position::nats::check_seek,
-    guarantees::Replay,
-    spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
+use crate::{
+    flow::{
+        broker_position::{InvalidPosition, nats::check_seek},
+        guarantees::Replay,
+        spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
+    },
+    parse_error::ParseError,
 };
 
 const SCHEMES: &[UrlScheme] = &[("nats", false, 4222), ("tls", true, 4222)];
@@ -86,14 +89,14 @@ impl NatsSource {
     ///
     /// # Errors
     /// Returns what is wrong with the URLs, which can happen only before validation.
-    pub fn servers(&self) -> Result<Vec<BrokerAddress>, String> {
+    pub fn servers(&self) -> Result<Vec<BrokerAddress>, ParseError> {
         let urls = self.url.items().into_iter().map(|url| BrokerAddress::parse(url, SCHEMES));
         let servers: Vec<_> = urls.collect::<Result<_, _>>()?;
         if !(1..=MAX_SERVERS).contains(&servers.len()) {
-            return Err(format!("must be 1 to {MAX_SERVERS} servers, such as nats://host:4222"));
+            return Err(ParseError(format!("must be 1 to {MAX_SERVERS} servers, such as nats://host:4222")));
         }
         if servers.iter().any(|server| server.is_tls != servers[0].is_tls) {
-            return Err("must use tls:// for all servers or for none".into());
+            return Err(ParseError("must use tls:// for all servers or for none".into()));
         }
         Ok(servers)
     }
@@ -111,7 +114,7 @@ impl SourceSettings for NatsSource {
     }
 
     fn check(&self, _document: &Document, problems: &mut ProblemList) {
-        let servers = self.servers().map_err(|problem| problems.add("source.nats.url", problem));
+        let servers = self.servers().map_err(|problem| problems.add("source.nats.url", problem.0));
         let switch = servers.is_ok_and(|servers| !servers[0].is_tls).then_some("a tls:// URL");
         check_tls_files("source.nats", [&self.tls_ca, &self.tls_cert, &self.tls_key], switch, problems);
         check_name("source.nats.stream", &self.stream, problems);
@@ -166,7 +169,7 @@ impl SourceSettings for NatsSource {
         Some(format!("nats:{}", self.stream))
     }
 
-    fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
+    fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, InvalidPosition> {
         check_seek(position, current)
     }
 

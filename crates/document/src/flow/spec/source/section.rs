@@ -6,7 +6,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{FeedEnd, LoginStep, Source, SourceCapabilities, SourceKind, SourceSettings};
-use crate::flow::spec::{ControlMessages, Document, ProblemList, Secret, Text, placeholders};
+use crate::flow::{
+    broker_position::InvalidPosition,
+    spec::{ControlMessages, Document, ProblemList, Secret, Text, placeholders},
+};
 
 /// Defines [`Source`] and [`SourceKind`] from a list of `key: Variant(Settings)`. Each settings type has a constant
 /// `INFO`, and implements [`SourceSettings`].
@@ -150,10 +153,9 @@ impl Source {
     /// See [`SourceSettings::check_position`].
     ///
     /// # Errors
-    /// Returns a complete message.
-    pub fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
-        let checked = self.settings().map_or(Ok(None), |source| source.check_position(position, current));
-        checked.map_err(|problem| format!("the position {problem}"))
+    /// Fails if the source cannot resume from the position.
+    pub fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, InvalidPosition> {
+        self.settings().map_or(Ok(None), |source| source.check_position(position, current))
     }
 
     /// See [`SourceSettings::requested_position`].

@@ -4,6 +4,7 @@ use std::{any::Any, cmp::Ordering, collections::BTreeMap, time::Duration};
 
 use super::Compression;
 use crate::flow::{
+    broker_position::InvalidPosition,
     guarantees::Replay,
     spec::{Codec, ControlMessages, Document, Hello, MetaName, ProblemList, Secret, Text, placeholders},
 };
@@ -80,8 +81,8 @@ pub trait SourceSettings: Any {
     /// position, if it is known. Returns how the new position compares with that one, if they have an order.
     ///
     /// # Errors
-    /// Returns the rest of a sentence that starts with "the position".
-    fn check_position(&self, _position: &str, _current: Option<&str>) -> Result<Option<Ordering>, String> {
+    /// Fails if the source cannot resume from the position.
+    fn check_position(&self, _position: &str, _current: Option<&str>) -> Result<Option<Ordering>, InvalidPosition> {
         Ok(None)
     }
 
