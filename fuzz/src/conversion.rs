@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use tenure_codec::conversion::{Converter, SchemaFormat};
+use tenure_codec::conversion::{ConversionError, Converter, SchemaFormat};
 use tenure_document::flow::Document;
 use tenure_formats::JsonConverter;
 
@@ -41,7 +41,9 @@ fn check(converter: &dyn Converter, message: &[u8]) {
     for converted in [converter.convert(message, None), converter.convert_key(message)] {
         match converted {
             Ok(json) => assert!(serde_json::from_str::<IgnoredAny>(&json).is_ok(), "{json}"),
-            Err(error) => assert!(error.len() < 2048 && !error.contains(char::is_control), "{error:?}"),
+            Err(ConversionError(error)) => {
+                assert!(error.len() < 2048 && !error.contains(char::is_control), "{error:?}")
+            }
         }
     }
 }

@@ -11,20 +11,25 @@ use serde::Deserialize;
 
 use crate::record::{MAX_VALID_REJECTED_BYTES, Rejected};
 
+/// A message or its key cannot be converted to text. The message may quote a part of the data.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ConversionError(pub String);
+
 /// Converts the messages of one connection to text.
 pub trait Converter: Debug + Send + Sync {
     /// Converts one message. `charset` is the encoding that the source declared.
     ///
     /// # Errors
     /// Returns the error of the rejected record.
-    fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String>;
+    fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, ConversionError>;
 
     /// Converts the key of a message to JSON. Like a message, a key may have a [missing schema](Self::missing_schema).
     ///
     /// # Errors
     /// Returns the reason why the key cannot be decoded.
-    fn convert_key(&self, _key: &[u8]) -> Result<String, String> {
-        Err("the codec has no `decode`".to_owned())
+    fn convert_key(&self, _key: &[u8]) -> Result<String, ConversionError> {
+        Err(ConversionError("the codec has no `decode`".to_owned()))
     }
 
     /// True if the format is text, so that white space between messages means nothing.
@@ -73,7 +78,7 @@ pub fn split_envelope(bytes: &[u8]) -> Option<(u32, &[u8])> {
 pub struct Base64Converter;
 
 impl Converter for Base64Converter {
-    fn convert(&self, message: &[u8], _: Option<&'static Encoding>) -> Result<String, String> {
+    fn convert(&self, message: &[u8], _: Option<&'static Encoding>) -> Result<String, ConversionError> {
         Ok(STANDARD.encode(message))
     }
 }
@@ -92,7 +97,7 @@ impl Rejected {
                 (self.length, self.raw) = (text.len() as u64, text.into());
                 self.context_mut().is_unconverted = false;
             }
-            Err(error) => self.add_replay_note(&error),
+            Err(error) => self.add_replay_note(&error.0),
         }
     }
 

@@ -12,7 +12,7 @@ use serde::{
     de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use serde_json::value::{RawValue, to_raw_value};
-use tenure_document::catalog::RowFormat;
+use tenure_document::catalog::{ListError, RowFormat};
 
 pub use self::yaml::{SyntaxCause, cause_of_error as cause_of_yaml_error};
 
@@ -43,7 +43,7 @@ impl RowList {
     ///
     /// # Errors
     /// Fails if the list now exceeds its row or size limit.
-    pub fn push(&mut self, row: &(impl Serialize + ?Sized)) -> Result<(), String> {
+    pub fn push(&mut self, row: &(impl Serialize + ?Sized)) -> Result<(), ListError> {
         let row = to_raw_value(row).map_err(|error| error.to_string())?;
         self.bytes += row.get().len();
         self.rows.push(row);
@@ -51,14 +51,14 @@ impl RowList {
     }
 
     /// Adds the rows of another page.
-    pub fn append(&mut self, page: RowList) -> Result<(), String> {
+    pub fn append(&mut self, page: RowList) -> Result<(), ListError> {
         self.bytes += page.bytes;
         self.rows.extend(page.rows);
         self.format = page.format;
         self.check_limits()
     }
 
-    fn check_limits(&self) -> Result<(), String> {
+    fn check_limits(&self) -> Result<(), ListError> {
         if self.rows.len() > MAX_LIST_ROWS {
             return Err(too_many_rows());
         }
@@ -75,17 +75,17 @@ impl IntoIterator for RowList {
     }
 }
 
-pub(crate) fn too_many_rows() -> String {
-    format!("the list has more than {MAX_LIST_ROWS} rows; split it into several catalogs")
+pub(crate) fn too_many_rows() -> ListError {
+    ListError(format!("the list has more than {MAX_LIST_ROWS} rows; split it into several catalogs"))
 }
 
 /// Fails if a list of this size exceeds [`MAX_LIST_BYTES`].
-pub fn check_length(bytes: usize) -> Result<(), String> {
+pub fn check_length(bytes: usize) -> Result<(), ListError> {
     if bytes > MAX_LIST_BYTES {
-        return Err(format!(
+        return Err(ListError(format!(
             "the list is larger than {} MiB; leave out columns, or split it into several catalogs",
             MAX_LIST_BYTES >> 20
-        ));
+        )));
     }
     Ok(())
 }
@@ -178,8 +178,8 @@ mod tests {
         assert_eq!((0..).find(|row| many.push(row).is_err()), Some(MAX_LIST_ROWS));
         many.rows.truncate(MAX_LIST_ROWS);
         let mut pages = RowList::default();
-        assert!(pages.push(&1).is_ok() && pages.append(many).unwrap_err().contains("100000 rows"));
+        assert!(pages.push(&1).is_ok() && pages.append(many).unwrap_err().0.contains("100000 rows"));
         let mut long = RowList { rows: Vec::new(), bytes: MAX_LIST_BYTES - 1, format: None };
-        assert!(long.push(&1).is_ok() && long.push(&1).unwrap_err().contains("64 MiB"));
+        assert!(long.push(&1).is_ok() && long.push(&1).unwrap_err().0.contains("64 MiB"));
     }
 }

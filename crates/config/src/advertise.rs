@@ -104,7 +104,7 @@ impl RawAdvertise {
             require_token: self.require_token,
             ..Ad::new(self.url, self.serves.into_iter().collect())
         };
-        ad.check()?;
+        ad.check().map_err(|error| error.to_string())?;
         if ad.is_unhealthy() {
             return Err("--ttl: a service is never offered with a ttl of 0s; use at least 10s".to_owned());
         }

@@ -261,7 +261,8 @@ impl DpsConfig {
             TransferDirection::Pull => (OpenEnd::Serve(secret()), OpenEnd::Pull),
         };
         let ends = [profile.send.as_ref().map(|_| send), profile.receive.as_ref().map(|_| receive)];
-        ends.into_iter().flatten().try_for_each(|end| profile.flow(id.clone(), end, |_| Some("1".to_owned())).map(drop))
+        let check = |end| profile.flow(id.clone(), end, |_| Some("1".to_owned())).map(drop);
+        ends.into_iter().flatten().try_for_each(check).map_err(|error| error.0)
     }
 
     fn sample_sink(&self) -> HttpSink {

@@ -11,7 +11,7 @@ use axum::{
 };
 use tenure_api::{problem::Problem, request};
 use tenure_control::transfer::{
-    TransferApi,
+    InvalidTransfer, TransferApi,
     address::RemoteAddress,
     rules::{Denial, NewTransfer, Signal, Verb},
 };
@@ -142,7 +142,7 @@ impl DataPlane {
             let id = message.required(&["dataFlowId", "processId"]).map_err(bad_message)?;
             let has_endpoint = self.control_planes.has_endpoint(caller.0.as_deref()).await;
             let new = self.dps_transfer(id, verb == "start", message, has_endpoint).await;
-            return Ok((id.to_owned(), Verb::Create(message.digest(verb), new.map(Box::new))));
+            return Ok((id.to_owned(), Verb::Create(message.digest(verb), new.map(Box::new).map_err(InvalidTransfer))));
         };
         let verb = match verb {
             // A push consumer does not use the address in this message, so an invalid address is not an error yet.
@@ -161,14 +161,15 @@ impl DataPlane {
         &self,
         message: &Message,
         address: Option<Result<DataAddress, String>>,
-    ) -> Option<Result<RemoteAddress, String>> {
-        Some(match address? {
+    ) -> Option<Result<RemoteAddress, InvalidTransfer>> {
+        let checked = match address? {
             Ok(address) => {
                 let renewable = self.renewable(message, &address).await;
                 self.builder().remote_address(address).await.map(|address| RemoteAddress { renewable, ..address })
             }
             Err(why) => Err(why),
-        })
+        };
+        Some(checked.map_err(InvalidTransfer))
     }
 
     async fn dps_transfer(

@@ -78,7 +78,7 @@ impl<E: Environment> TransferBuilder<'_, E> {
             };
         let end = match (direction, provides, request.destination) {
             (TransferDirection::Push, true, Some(address)) => {
-                let mut sink = self.remote_address(address).await?.in_profile(&name)?.sink;
+                let mut sink = self.remote_address(address).await?.in_profile(&name).map_err(|error| error.0)?.sink;
                 match &mut sink.s3 {
                     Some(object) if object.name.is_empty() => object.name = asset_name.unwrap_or(dataset.to_owned()),
                     None if name == S3_PUSH_PROFILE && self.config.is_built_in(&name) => {
@@ -110,7 +110,7 @@ impl<E: Environment> TransferBuilder<'_, E> {
                 .map(|(_, it)| (*it).to_owned())
                 .or_else(|| request.asset.property(name))
         };
-        let document = profile.flow(flow_id(id), end, value)?;
+        let document = profile.flow(flow_id(id), end, value).map_err(|error| error.0)?;
         // The older API has no asynchronous answer.
         let answer = if api == TransferApi::Dps { profile.answer } else { AnswerWhen::Stored };
         let notifies =

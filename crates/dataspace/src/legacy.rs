@@ -12,7 +12,7 @@ use axum::{
 use serde_json::{Value, json};
 use tenure_api::problem::Problem;
 use tenure_control::transfer::{
-    TransferApi,
+    InvalidTransfer, TransferApi,
     profile::TransferDirection,
     rules::{NewTransfer, Signal, Verb},
 };
@@ -76,7 +76,7 @@ impl DataPlane {
         }
         let id = message.required(&["processId"]).map_err(bad_message)?;
         let has_endpoint = self.control_planes.has_endpoint(caller.0.as_deref()).await;
-        let new = self.legacy_transfer(id, &message, has_endpoint).await.map(Box::new);
+        let new = self.legacy_transfer(id, &message, has_endpoint).await.map(Box::new).map_err(InvalidTransfer);
         let done = self.signal(id, "start", legacy_signal(caller, Verb::Create(digest(&message), new))).await?;
         Ok(started(self.own_endpoint(id, &done), address_namespace(&message)))
     }

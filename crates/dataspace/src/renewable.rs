@@ -1,6 +1,9 @@
 //! Reads the properties with which the token in a provider's address can be renewed.
 
-use tenure_control::transfer::renewal::{RenewableToken, TokenGrant, TokenSecrets};
+use tenure_control::transfer::{
+    InvalidTransfer,
+    renewal::{RenewableToken, TokenGrant, TokenSecrets},
+};
 use tenure_document::flow::spec::Secret;
 use url::Url;
 
@@ -43,10 +46,10 @@ impl DataPlane {
         &self,
         message: &Message,
         address: &DataAddress,
-    ) -> Option<Result<RenewableToken, String>> {
+    ) -> Option<Result<RenewableToken, InvalidTransfer>> {
         let can_renew = self.config.tokens.key().is_some() && message.has_refresh_token();
         let properties = message.address_properties().filter(|_| can_renew)?;
-        Some(self.read_renewable(&properties, address).await)
+        Some(self.read_renewable(&properties, address).await.map_err(InvalidTransfer))
     }
 
     async fn read_renewable(&self, properties: &Message, address: &DataAddress) -> Result<RenewableToken, String> {

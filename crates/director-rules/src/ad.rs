@@ -65,6 +65,28 @@ fn default_ttl() -> Span {
     Span(ADVERTISE_INTERVAL * 3)
 }
 
+/// Why an advertisement is not accepted.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum InvalidAd {
+    /// The `ttl` is out of range.
+    #[error("ttl: {0} is not between {min} and {max}", min = Span(*TTL_RANGE.start()), max = Span(*TTL_RANGE.end()))]
+    Ttl(Span),
+    /// `serves` or `instance` exceeds its limit.
+    #[error(
+        "`serves` may have at most {MAX_PREFIXES} paths, and `instance` may be at most {MAX_TEXT_BYTES} bytes long"
+    )]
+    TooLarge,
+    /// A cache lists flows.
+    #[error("a cache cannot hold flows; remove `flows` or `role`")]
+    CacheWithFlows,
+    /// `generation` is set, but `instance` is not.
+    #[error(
+        "`generation` requires `instance`, because generations are counted separately for each process; set both or \
+         neither"
+    )]
+    NoInstance,
+}
+
 impl Ad {
     /// The fields that a service may send in an advertisement. Unknown fields are ignored only if the advertisement
     /// comes from another director, because directors may run different releases.
@@ -89,33 +111,21 @@ impl Ad {
     /// Checks the ad against its limits.
     ///
     /// # Errors
-    /// Returns a message that names the invalid field and the accepted values.
-    pub fn check(&self) -> Result<(), String> {
+    /// Returns the first problem.
+    pub fn check(&self) -> Result<(), InvalidAd> {
         if !TTL_RANGE.contains(&self.ttl.0) && !self.is_unhealthy() {
-            return Err(format!(
-                "ttl: {} is not between {} and {}",
-                self.ttl,
-                Span(*TTL_RANGE.start()),
-                Span(*TTL_RANGE.end())
-            ));
+            return Err(InvalidAd::Ttl(self.ttl));
         }
         if self.serves.len() > MAX_PREFIXES || self.instance.len() > MAX_TEXT_BYTES {
-            return Err(format!(
-                "`serves` may have at most {MAX_PREFIXES} paths, and `instance` may be at most \
-                 {MAX_TEXT_BYTES} bytes long"
-            ));
+            return Err(InvalidAd::TooLarge);
         }
         if self.role == ServiceRole::Cache && !self.flows.is_empty() {
-            return Err("a cache cannot hold flows; remove `flows` or `role`".to_owned());
+            return Err(InvalidAd::CacheWithFlows);
         }
         // A restarted service counts `generation` from 1 again, so its new advertisements would look older than its
         // previous ones. The `instance` field is required so that the director can detect the restart.
         if self.generation > 0 && self.instance.is_empty() {
-            return Err(
-                "`generation` requires `instance`, because generations are counted separately for each process; \
-                 set both or neither"
-                    .to_owned(),
-            );
+            return Err(InvalidAd::NoInstance);
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tenure_document::{base_url::BaseUrl, id::ServiceName, moment::Moment};
 
-pub use ad::{ADVERTISE_INTERVAL, Ad, RETENTION_PERIOD};
+pub use ad::{ADVERTISE_INTERVAL, Ad, InvalidAd, RETENTION_PERIOD};
 pub use ads::{AdRecord, AdRejection};
 pub use choose::{Choice, Withheld};
 pub use compat::SharedAd;

@@ -143,7 +143,7 @@ async fn advertise(
         )));
     }
     let ad: Ad = parse_json(&body)?;
-    ad.check().map_err(invalid)?;
+    ad.check().map_err(|error| invalid(error.to_string()))?;
     if let Some((service, paths)) = scope {
         let beyond = ad.serves.iter().find(|path| !paths.iter().any(|own| path.is_below(own))).map(ToString::to_string);
         let node = ad.instance.starts_with(NODE_INSTANCE_PREFIX).then(|| "a node".to_owned());

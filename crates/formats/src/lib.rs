@@ -12,7 +12,7 @@ mod xml;
 use encoding_rs::Encoding;
 use serde::de::IgnoredAny;
 use tenure_codec::{
-    conversion::{Converter, SchemaFormat, split_envelope},
+    conversion::{ConversionError, Converter, SchemaFormat, split_envelope},
     record::max_message_bytes,
 };
 use tenure_document::flow::{
@@ -53,16 +53,23 @@ enum FormatDecoder {
     Xml,
 }
 
+/// A file of Protobuf descriptors cannot be parsed, or lacks the codec's message type.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidDescriptors(pub String);
+
 impl JsonConverter {
     /// `descriptors` are the contents of the codec's file of that name, if it has one.
     ///
     /// # Errors
     /// Explains why the descriptors are unusable.
-    pub fn new(spec: &Spec, format: &BinaryFormat, descriptors: &[u8]) -> Result<JsonConverter, String> {
+    pub fn new(spec: &Spec, format: &BinaryFormat, descriptors: &[u8]) -> Result<JsonConverter, InvalidDescriptors> {
         let decoder = match format {
             BinaryFormat::Avro => FormatDecoder::Avro,
             BinaryFormat::Msgpack => FormatDecoder::Msgpack,
-            BinaryFormat::Protobuf(wanted) => FormatDecoder::Protobuf(ProtobufDecoder::new(wanted, descriptors)?),
+            BinaryFormat::Protobuf(wanted) => {
+                FormatDecoder::Protobuf(ProtobufDecoder::new(wanted, descriptors).map_err(InvalidDescriptors)?)
+            }
             BinaryFormat::Xml => FormatDecoder::Xml,
         };
         let kafka = spec.source.get::<KafkaSource>();
@@ -125,7 +132,7 @@ fn as_json(bytes: &[u8]) -> Option<&str> {
 }
 
 impl Converter for JsonConverter {
-    fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, String> {
+    fn convert(&self, message: &[u8], charset: Option<&'static Encoding>) -> Result<String, ConversionError> {
         // Many binary feeds send their confirmations and errors as JSON. No message of these formats starts with a brace.
         if let Some(json) = (message.first() == Some(&b'{')).then(|| as_json(message)).flatten() {
             return Ok(json.to_owned());
@@ -137,11 +144,11 @@ impl Converter for JsonConverter {
             FormatDecoder::Xml => "XML",
         };
         let json = self.json_of(message, |out| self.decode(message, charset, out));
-        json.map_err(|why| format!("cannot decode the message as {name}: {why}"))
+        json.map_err(|why| ConversionError(format!("cannot decode the message as {name}: {why}")))
     }
 
-    fn convert_key(&self, key: &[u8]) -> Result<String, String> {
-        self.json_of(key, |out| self.decode_key(key, out))
+    fn convert_key(&self, key: &[u8]) -> Result<String, ConversionError> {
+        self.json_of(key, |out| self.decode_key(key, out)).map_err(ConversionError)
     }
 
     fn is_text(&self) -> bool {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tenure_aws::{AwsRejection, AwsRejectionKind, DynamoDb, Error, Provider};
 use tenure_codec::list::RowList;
-use tenure_document::catalog::DynamoDbRows;
+use tenure_document::catalog::{DynamoDbRows, ListError};
 
 /// Timeout for fetching one page of up to 1 MB.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -13,7 +13,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// earlier pages would have to be read again.
 const RETRY_DELAYS_MS: [u64; 4] = [100, 500, 2000, 5000];
 
-pub(crate) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList, String> {
+pub(crate) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList, ListError> {
     let client = DynamoDb::new(aws.clone(), from.region.as_deref(), from.endpoint.as_deref());
     let client =
         client.and_then(|client| client.with_role(from.role_arn.as_deref())).map_err(|error| error.to_string())?;

@@ -7,12 +7,12 @@ use std::{
 };
 
 use tenure_codec::list::{MAX_LIST_BYTES, RowList, check_length, text};
-use tenure_document::catalog::FileRows;
+use tenure_document::catalog::{FileRows, ListError};
 use tenure_system::secret;
 
 use crate::offload::blocking;
 
-pub(crate) async fn read(from: &FileRows) -> Result<RowList, String> {
+pub(crate) async fn read(from: &FileRows) -> Result<RowList, ListError> {
     let FileRows { path, format, items } = from.clone();
     let rows = blocking(move || {
         let bytes = read_unchanged(&path).map_err(|error| error.to_string())?;
@@ -21,7 +21,7 @@ pub(crate) async fn read(from: &FileRows) -> Result<RowList, String> {
         let ending = Path::new(&path).extension().unwrap_or_default().to_string_lossy();
         text::parse(&bytes, format.unwrap_or_else(|| text::format_of(&ending)), &items, "")
     });
-    rows.await.map_err(|why| format!("{}: {why}", from.path))
+    rows.await.map_err(|error| error.at(&from.path))
 }
 
 /// Reads the file, and fails if it was modified during the read.

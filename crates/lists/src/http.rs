@@ -5,7 +5,7 @@ use hyper::{
     header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
 };
 use tenure_codec::list::{RowList, check_length, text};
-use tenure_document::catalog::{HttpRows, RowFormat};
+use tenure_document::catalog::{HttpRows, ListError, RowFormat};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, RequestBody, Route, charset, content_coding},
     reach::Reach,
@@ -37,7 +37,7 @@ struct ListPage {
     sequel: Option<Sequel>,
 }
 
-pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList, String> {
+pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList, ListError> {
     let bearer = match &from.bearer {
         Some(bearer) => Some(resolved(bearer).await?),
         None => None,
@@ -50,7 +50,7 @@ pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
     let (mut all, mut earlier, mut visited) = (RowList::default(), PagingInfo::default(), VisitedPages::NONE);
     for number in 1..=MAX_PAGES {
         let place = if number == 1 { first.to_owned() } else { format!("page {number} of {first}") };
-        let placed = |why: String| format!("{place}: {why}");
+        let placed = |error: ListError| error.at(&place);
         // For the first page, send the URL exactly as the user wrote it rather than its parsed form.
         let target = if number == 1 { &from.url } else { url.as_str() };
         let ListPage { rows, mut signs, sequel } = read.page(target, &url, &place).await?;
@@ -78,13 +78,13 @@ pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
         }
         (url, earlier) = (next, signs);
     }
-    Err(format!("{first} has more than {MAX_PAGES} pages; request larger pages in `url`"))
+    Err(ListError(format!("{first} has more than {MAX_PAGES} pages; request larger pages in `url`")))
 }
 
 impl PagedRead<'_> {
     /// Fetches one page. `target` is the text form of `url` and is what gets requested. `place` describes the page in
     /// error messages.
-    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<ListPage, String> {
+    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<ListPage, ListError> {
         let HttpRows { format, items, item, next, .. } = self.from.clone();
         let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");
         if let Some(bearer) = &self.bearer {
@@ -103,22 +103,22 @@ impl PagedRead<'_> {
                 status if status.is_redirection() => "; redirects are not followed, so set `url` to the final URL",
                 _ => "",
             };
-            return Err(format!("{place} returned {}{hint}", head.status));
+            return Err(ListError(format!("{place} returned {}{hint}", head.status)));
         }
         if let Some(coding) = content_coding(&head.headers) {
-            return Err(format!(
+            return Err(ListError(format!(
                 "{place} returned a body compressed with {coding}, which is not supported; use a command \
                  (`exec`) to fetch it"
-            ));
+            )));
         }
         let named = texts(CONTENT_TYPE).next().and_then(charset);
         let format = format.unwrap_or_else(|| text::format_of(texts(CONTENT_TYPE).next().unwrap_or_default()));
         // Truncated JSON fails to parse, but in the other formats truncation can only be detected from the HTTP
         // framing.
         if format != RowFormat::Json && texts(CONTENT_LENGTH).chain(texts(TRANSFER_ENCODING)).next().is_none() {
-            return Err(format!(
+            return Err(ListError(format!(
                 "{place} returned a response without Content-Length, so a truncated list could not be detected"
-            ));
+            )));
         }
         let mut bytes = Vec::new();
         while let Some(more) = body.next().await.map_err(|why| format!("{place}: {why}"))? {
@@ -143,11 +143,11 @@ impl PagedRead<'_> {
                 sequel = next.as_ref().map(|next| page.sequel(next));
             })?;
             if sequel.is_none() && next.is_some_and(|next| !next.is_header()) {
-                return Err("`next` requires a response that is one JSON value".to_owned());
+                return Err(ListError("`next` requires a response that is one JSON value".to_owned()));
             }
             let sequel = sequel.transpose().map_err(|error| format!("the list {error}"))?;
             Ok(ListPage { rows, signs, sequel })
         };
-        blocking(parse).await.map_err(|why| format!("{place}: {why}"))
+        blocking(parse).await.map_err(|error| error.at(place))
     }
 }

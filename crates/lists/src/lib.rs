@@ -17,7 +17,7 @@ mod postgres;
 use futures_util::future::BoxFuture;
 use tenure_aws::Provider;
 use tenure_codec::list::{MAX_LIST_BYTES, RowList, text::parse};
-use tenure_document::catalog::{RowFormat, RowSource};
+use tenure_document::catalog::{ListError, RowFormat, RowSource};
 use tenure_net::http::HttpClient;
 use tenure_pipeline::row_reader::RowReader;
 use tenure_sources::exec::ExecList;
@@ -42,17 +42,17 @@ impl RowSources {
 }
 
 impl RowReader for RowSources {
-    fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>> {
+    fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, ListError>> {
         Box::pin(async move {
             let (access, source) = (self.access.clone(), from.clone());
-            blocking(move || access.check_rows(&source).map_err(|reason| reason.detail)).await?;
+            blocking(move || access.check_rows(&source).map_err(|reason| ListError(reason.detail))).await?;
             self.read_allowed(from).await
         })
     }
 }
 
 impl RowSources {
-    fn read_allowed<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>> {
+    fn read_allowed<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, ListError>> {
         match from {
             RowSource::Postgres(from) => Box::pin(postgres::read(from)),
             RowSource::DynamoDb(from) => Box::pin(dynamodb::read(from, &self.aws)),
@@ -60,13 +60,13 @@ impl RowSources {
             RowSource::MongoDb(from) => Box::pin(mongodb::read(from)),
             #[cfg(not(feature = "mongodb"))]
             RowSource::MongoDb(_) => {
-                Box::pin(std::future::ready(Err(tenure_sinks::built::not_built(from.kind()).detail)))
+                Box::pin(std::future::ready(Err(tenure_sinks::built::not_built(from.kind()).detail.into())))
             }
             #[cfg(feature = "mysql")]
             RowSource::MySql(from) => Box::pin(mysql::read(from)),
             #[cfg(not(feature = "mysql"))]
             RowSource::MySql(_) => {
-                Box::pin(std::future::ready(Err(tenure_sinks::built::not_built(from.kind()).detail)))
+                Box::pin(std::future::ready(Err(tenure_sinks::built::not_built(from.kind()).detail.into())))
             }
             RowSource::Http(from) => Box::pin(http::read(from, &self.http)),
             RowSource::File(from) => Box::pin(file::read(from)),

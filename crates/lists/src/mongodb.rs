@@ -11,7 +11,7 @@ use mongodb::{
 };
 use serde_json::Value;
 use tenure_codec::list::RowList;
-use tenure_document::catalog::MongoDbRows;
+use tenure_document::catalog::{ListError, MongoDbRows};
 use tenure_sinks::mongodb::{error_message, parse_url};
 
 use crate::offload::resolved;
@@ -19,7 +19,7 @@ use crate::offload::resolved;
 /// Default server selection timeout. The driver's default of 30 s would use up half of the time allowed for a read.
 const SERVER_SELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
+pub(crate) async fn read(from: &MongoDbRows) -> Result<RowList, ListError> {
     let mut options = parse_url(&resolved(&from.url).await?).await.map_err(|reason| reason.detail)?;
     options.server_selection_timeout.get_or_insert(SERVER_SELECTION_TIMEOUT);
     options.app_name.get_or_insert_with(|| "tenure catalog".to_owned());
@@ -38,7 +38,7 @@ pub(crate) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
     // A query on a missing collection also returns no documents, so check that the collection exists.
     let names = database.list_collection_names().authorized_collections(true);
     if is_empty && !names.await.map_err(failed)?.iter().any(|known| known == name) {
-        return Err(format!("the database {} has no collection {name:?}", database.name()));
+        return Err(ListError(format!("the database {} has no collection {name:?}", database.name())));
     }
     Ok(rows)
 }

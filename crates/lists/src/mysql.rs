@@ -5,13 +5,13 @@ use std::time::Duration;
 use mysql_async::consts::ColumnType;
 use serde_json::{Value, value::RawValue};
 use tenure_codec::list::RowList;
-use tenure_document::catalog::MySqlRows;
+use tenure_document::catalog::{ListError, MySqlRows};
 use tenure_sinks::mysql::{MySqlReader, MySqlRow};
 
 /// Timeout for the query. It is shorter than the timeout for reading a catalog, so that no query is left running.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(55);
 
-pub(crate) async fn read(from: &MySqlRows) -> Result<RowList, String> {
+pub(crate) async fn read(from: &MySqlRows) -> Result<RowList, ListError> {
     let mut reader = MySqlReader::open(&from.url, "tenure catalog", QUERY_TIMEOUT).await.map_err(|it| it.detail)?;
     // Only a SELECT is valid as a subquery. The line break terminates any comment at the end of the user's query.
     let query = format!("SELECT * FROM ({}\n) r", from.query.trim_end().trim_end_matches(';'));

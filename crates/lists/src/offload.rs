@@ -1,13 +1,13 @@
 //! Keeps slow work off the threads that run flows.
 
-use tenure_document::flow::spec::Secret;
+use tenure_document::{catalog::ListError, flow::spec::Secret};
 use tenure_system::secret;
 
 /// Runs `work` on the blocking thread pool. File access can be slow, and so can parsing up to 64 MiB of rows. Neither
 /// may stall the threads that run flows.
 pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
+    work: impl FnOnce() -> Result<T, ListError> + Send + 'static,
+) -> Result<T, ListError> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 

@@ -6,7 +6,10 @@ use std::pin::pin;
 use futures_util::TryStreamExt as _;
 use serde_json::value::RawValue;
 use tenure_codec::list::RowList;
-use tenure_document::{catalog::PostgresRows, flow::spec::Secret};
+use tenure_document::{
+    catalog::{ListError, PostgresRows},
+    flow::spec::Secret,
+};
 use tenure_sinks::postgres::Inspection;
 use tokio_postgres::types::Type;
 
@@ -17,7 +20,7 @@ use crate::offload::resolved;
 /// timeout for reading a catalog, so that no statement is left running on the server.
 const BEGIN: &str = "BEGIN READ ONLY; SET LOCAL TimeZone = 'UTC'; SET LOCAL statement_timeout = '55s'";
 
-pub(crate) async fn read(from: &PostgresRows) -> Result<RowList, String> {
+pub(crate) async fn read(from: &PostgresRows) -> Result<RowList, ListError> {
     let url = Secret::Value(resolved(&from.url).await?);
     let server = Inspection::open(&url, "tenure catalog").await.map_err(|reason| reason.detail)?;
     let failed = |error: tokio_postgres::Error| server.error_reason(&error).detail;

@@ -2,11 +2,11 @@
 
 use futures_util::future::BoxFuture;
 use tenure_codec::list::RowList;
-use tenure_document::catalog::RowSource;
+use tenure_document::catalog::{ListError, RowSource};
 
 /// Reads the rows of a catalog. It is implemented for the real sources and by the simulator.
 pub trait RowReader: Send + Sync {
-    /// Reads all rows of the catalog, or returns an error message. The secrets in `from` must already be decrypted.
+    /// Reads all rows of the catalog. The secrets in `from` must already be decrypted.
     /// Dropping the future cancels the read.
-    fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>>;
+    fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, ListError>>;
 }

@@ -27,7 +27,9 @@ pub(crate) async fn load(spec: &Spec) -> Result<Option<Arc<dyn Converter>>, Reas
     let converter: Result<Arc<dyn Converter>, String> = match spec.codec.binary_format() {
         None => Ok(Arc::new(Base64Converter)),
         #[cfg(feature = "decode")]
-        Some(format) => tenure_formats::JsonConverter::new(spec, format, &descriptors).map(|it| Arc::new(it) as _),
+        Some(format) => tenure_formats::JsonConverter::new(spec, format, &descriptors)
+            .map(|it| Arc::new(it) as _)
+            .map_err(|error| error.0),
         #[cfg(not(feature = "decode"))]
         Some(_) => {
             Err("this build of Tenure has no `decode`; use a release package, or build with `--features decode`"

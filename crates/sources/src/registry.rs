@@ -100,7 +100,7 @@ impl SchemaLoader {
 
     /// Converts a key whose schema is no longer [needed](Self::needed_by).
     #[cfg(feature = "kafka")]
-    pub(crate) fn convert_key(&self, key: &[u8]) -> Result<String, String> {
+    pub(crate) fn convert_key(&self, key: &[u8]) -> Result<String, tenure_codec::conversion::ConversionError> {
         self.converter.convert_key(key)
     }
 

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 use tenure_codec::list::RowList;
 use tenure_document::{
-    catalog::RowSource,
+    catalog::{ListError, RowSource},
     id::{FlowId, NodeName},
     moment::Rng,
 };
@@ -107,13 +107,13 @@ impl List {
         List { rows, manner: Manner::Truthful, answers: BTreeMap::new(), dice }
     }
 
-    fn answer(&mut self, to: &NodeName, at: Time) -> Result<RowList, String> {
+    fn answer(&mut self, to: &NodeName, at: Time) -> Result<RowList, ListError> {
         let row = |(n, row): (&u64, &Row)| json!({ "n": n, "port": 1, "key": format!("{MARKER}{}", row.key), "label": row.label });
         let mut rows: Vec<Value> = self.rows.iter().map(row).collect();
         let poisoned = |n: &Value, port: Option<u16>| json!({ "n": n, "port": port, "key": MARKER, "label": POISON });
         match self.manner {
             Manner::Truthful => (),
-            Manner::Fails | Manner::Stalls => return Err("the source fails".to_owned()),
+            Manner::Fails | Manner::Stalls => return Err("the source fails".into()),
             Manner::Empty => rows.clear(),
             Manner::Lacks(some) => rows.truncate(rows.len() - some),
             Manner::TwoBad => rows[..2].iter_mut().for_each(|row| *row = poisoned(&row["n"], None)),
@@ -160,7 +160,7 @@ pub struct ListReader {
 }
 
 impl RowReader for ListReader {
-    fn read<'a>(&'a self, _: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>> {
+    fn read<'a>(&'a self, _: &'a RowSource) -> BoxFuture<'a, Result<RowList, ListError>> {
         Box::pin(async move {
             let list = self.list.as_ref().ok_or("this run has no list")?;
             let (manner, takes) = {

@@ -1,6 +1,6 @@
 //! Converts the bytes of a record to text.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, str::Utf8Error};
 
 use encoding_rs::{Encoding, UTF_8};
 use tenure_document::flow::spec::Codec;
@@ -17,6 +17,20 @@ pub(super) const SEEMS_UTF16: &str =
 /// True if `bytes` are the start of a text in UTF-16.
 pub(super) fn starts_utf16(bytes: &[u8]) -> bool {
     matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && bytes.contains(&0)
+}
+
+/// Why the bytes of a record are not text.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum InvalidText {
+    /// The bytes are not UTF-8, and the flow has no `charset`.
+    #[error("{NOT_UTF8}{0}; if the feed uses another encoding, set `charset` in the codec")]
+    NotUtf8(Utf8Error),
+    /// The bytes are not UTF-8, and start like a text in UTF-16.
+    #[error("{NOT_UTF8}{0}; {SEEMS_UTF16}")]
+    Utf16(Utf8Error),
+    /// The bytes are not valid in the flow's `charset`, which has this name.
+    #[error("{NOT_IN_CHARSET}{0}")]
+    NotInCharset(&'static str),
 }
 
 /// The character encoding of a flow's records.
@@ -42,7 +56,7 @@ impl Charset {
     /// encoding often contain UTF-8 too, whereas legacy text is hardly ever valid UTF-8. That does not hold for short
     /// texts in multi-byte encodings such as GBK, so a codec with such a `charset` uses nothing else.
     #[inline]
-    pub fn decode(self, bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+    pub fn decode(self, bytes: &[u8]) -> Result<Cow<'_, str>, InvalidText> {
         // The library validates UTF-8 faster than `str::from_utf8`, but does not say where an error is.
         match UTF_8.decode_without_bom_handling_and_without_replacement(bytes) {
             Some(text) if self.prefers_utf8() => Ok(text),
@@ -64,20 +78,13 @@ impl Charset {
         }
     }
 
-    fn decode_legacy(self, bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+    fn decode_legacy(self, bytes: &[u8]) -> Result<Cow<'_, str>, InvalidText> {
         let decode = |charset: &'static Encoding| charset.decode_without_bom_handling_and_without_replacement(bytes);
         match (std::str::from_utf8(bytes), self.own) {
             (Err(error), None) => self.declared.and_then(decode).ok_or_else(|| {
-                let fix = if starts_utf16(bytes) {
-                    SEEMS_UTF16
-                } else {
-                    "if the feed uses another encoding, set `charset` in the codec"
-                };
-                format!("{NOT_UTF8}{error}; {fix}")
+                if starts_utf16(bytes) { InvalidText::Utf16(error) } else { InvalidText::NotUtf8(error) }
             }),
-            (_, own) => {
-                own.and_then(decode).ok_or_else(|| format!("{NOT_IN_CHARSET}{}", own.map_or("", Encoding::name)))
-            }
+            (_, own) => own.and_then(decode).ok_or_else(|| InvalidText::NotInCharset(own.map_or("", Encoding::name))),
         }
     }
 }

@@ -119,7 +119,7 @@ impl ArrivalColumn {
             Origin::Meta(MetaName::Offset) => write!(value, "{}", facts.offset?).ok()?,
             Origin::Meta(MetaName::Key) => return Some(encode(facts.key?, self.wants_base64, value)),
             Origin::KeyField(field) => {
-                match facts.decoded_key?.as_deref().map_err(String::clone).and_then(|key| field.select(key)) {
+                match facts.decoded_key?.as_deref().map_err(|error| error.0.clone()).and_then(|key| field.select(key)) {
                     Ok(json) => *value += json?,
                     Err(error) => {
                         self.key_error = Some(error);

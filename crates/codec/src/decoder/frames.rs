@@ -137,7 +137,7 @@ impl FrameDecoder {
                 Some(text) => self.records.message(text, batch),
                 None => self.records.lacks_prefix(&text),
             },
-            Err(error) => self.unreadable(Rejected::new(error, bytes), batch),
+            Err(error) => self.unreadable(Rejected::new(error.to_string(), bytes), batch),
         })
     }
 

@@ -1,5 +1,7 @@
 //! The data that a source provides about a message, apart from the message's bytes.
 
+use crate::conversion::ConversionError;
+
 /// Receives the name and the value of a header. A header of Kafka or NATS may have no value.
 pub type HeaderVisitor<'v> = dyn FnMut(&[u8], Option<&[u8]>) + 'v;
 
@@ -22,7 +24,7 @@ pub struct BrokerFacts<'a> {
     /// The message's key.
     pub key: Option<&'a [u8]>,
     /// The key as JSON, or the reason why it cannot be decoded. Present only if the flow's columns need it.
-    pub decoded_key: Option<&'a Result<String, String>>,
+    pub decoded_key: Option<&'a Result<String, ConversionError>>,
     /// The number of the partition.
     pub partition: Option<i32>,
     /// The offset or the stream sequence.

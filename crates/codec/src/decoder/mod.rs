@@ -77,7 +77,7 @@ mod tests;
 mod text_order;
 mod xml;
 
-pub use charset::Charset;
+pub use charset::{Charset, InvalidText};
 pub use column_arrival::Arrival;
 pub use condition::ConditionMatcher;
 pub use frames::FrameDecoder;

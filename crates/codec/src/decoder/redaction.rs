@@ -129,7 +129,7 @@ impl FieldRedactor {
         let text = match (&frame.defect, &decoded) {
             // A converter's error can quote any part of the message, such as text that was mistaken for a tag.
             (Some(FrameDefect::Unconverted(_)), _) => return without_bytes(unreadable(NOT_CONVERTED)),
-            (None, Err(error)) => return without_bytes(unreadable(error)),
+            (None, Err(error)) => return without_bytes(unreadable(&error.to_string())),
             (None, Ok(text)) => text,
             (Some(_), Ok(text)) if !self.is_binary => text,
             (defect, _) => return without_bytes(defect.clone()),

@@ -260,7 +260,7 @@ impl FrameSplitter {
             Ok(text) => Some(self.redacted(Frame { bytes: text.into_bytes().into(), defect: None })),
             // A blank line between XML documents is not a record.
             Err(_) if message.is_empty() || converter.is_text() && message.trim_ascii().is_empty() => None,
-            Err(error) => Some(self.defective(message, FrameDefect::Unconverted(error.into()))),
+            Err(error) => Some(self.defective(message, FrameDefect::Unconverted(error.0.into()))),
         }
     }
 

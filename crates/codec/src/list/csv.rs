@@ -12,13 +12,14 @@ use std::{
 };
 
 use serde_json::value::RawValue;
+use tenure_document::catalog::ListError;
 
 use super::{MAX_LIST_COLUMNS, RowList, folded, unquoted_value};
 
 /// The separators that are detected.
 pub const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 
-pub(super) fn parse(text: &str) -> Result<RowList, String> {
+pub(super) fn parse(text: &str) -> Result<RowList, ListError> {
     let mut records = match text.as_bytes() {
         [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => Records::new(&text[5..], char::from(*separator)),
         _ => Records::new(text, separator(text)?),
@@ -28,7 +29,7 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
     let mut first_use = HashMap::new();
     for (at, name) in header.fields.iter().enumerate().filter(|(_, name)| !name.text.is_empty()) {
         if let Some(first) = first_use.insert(folded(&name.text), at) {
-            return Err(format!("columns {} and {} have the same name", first + 1, at + 1));
+            return Err(ListError(format!("columns {} and {} have the same name", first + 1, at + 1)));
         }
     }
     let (mut rows, mut needed) = (RowList::default(), header.filled());
@@ -44,7 +45,7 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
         if record.fields.len() < needed || record.filled() > header.fields.len() {
             let (line, has, named) = (record.line, record.fields.len(), header.fields.len());
             let hint = if rows.rows().is_empty() && has > named { TITLE_HINT } else { "" };
-            return Err(format!("line {line} has {has} fields, but the header has {named}{hint}"));
+            return Err(ListError(format!("line {line} has {has} fields, but the header has {named}{hint}")));
         }
         let cells = header.fields.iter().zip(&record.fields).filter(|(_, cell)| !cell.text.is_empty());
         rows.push(&cells.map(|(name, cell)| (&*name.text, cell.value())).collect::<BTreeMap<_, _>>())?;

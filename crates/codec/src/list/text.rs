@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use serde_json::value::RawValue;
-use tenure_document::catalog::RowFormat;
+use tenure_document::catalog::{ListError, RowFormat};
 
 use super::{MAX_LIST_ROWS, RowList, at_pointer, csv, elements, yaml};
 
@@ -14,7 +14,7 @@ use super::{MAX_LIST_ROWS, RowList, at_pointer, csv, elements, yaml};
 ///
 /// # Errors
 /// Fails if the text is not a list in the given format, or if the list is too long.
-pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result<RowList, String> {
+pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result<RowList, ListError> {
     parse_inspecting(bytes, format, items, item, |_| ())
 }
 
@@ -25,7 +25,7 @@ pub fn parse_inspecting(
     items: &str,
     item: &str,
     inspect: impl FnOnce(&RawValue),
-) -> Result<RowList, String> {
+) -> Result<RowList, ListError> {
     let text = decoded(bytes)?;
     let of_document = |document: &RawValue| {
         inspect(document);
@@ -103,7 +103,7 @@ fn is_utf8(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok() || bytes.utf8_chunks().any(|chunk| has_evidence(chunk.valid()))
 }
 
-fn of_array(document: &RawValue, items: &str, item: &str) -> Result<RowList, String> {
+fn of_array(document: &RawValue, items: &str, item: &str) -> Result<RowList, ListError> {
     let elements = at_pointer(document, items).and_then(|list| elements(list.get(), MAX_LIST_ROWS));
     let place = if items.is_empty() { "the top level" } else { items };
     of_elements(
@@ -112,7 +112,7 @@ fn of_array(document: &RawValue, items: &str, item: &str) -> Result<RowList, Str
     )
 }
 
-fn of_elements(elements: &[&RawValue], item: &str) -> Result<RowList, String> {
+fn of_elements(elements: &[&RawValue], item: &str) -> Result<RowList, ListError> {
     let mut rows = RowList::default();
     // `item` is the JSON pointer to the row within each element. If an element has no value there, add an invalid row.
     // If the element were skipped, the catalog would conclude that the row had been deleted.
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     fn rows(bytes: &[u8], format: RowFormat) -> Result<Vec<String>, String> {
-        Ok(parse(bytes, format, "", "")?.into_iter().map(|row| row.get().to_owned()).collect())
+        Ok(parse(bytes, format, "", "").map_err(|error| error.0)?.into_iter().map(|row| row.get().to_owned()).collect())
     }
 
     #[test]

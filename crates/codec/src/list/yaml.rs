@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::value::RawValue;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput};
+use tenure_document::catalog::ListError;
 
 use super::{MAX_LIST_COLUMNS, MAX_LIST_ROWS, check_length, too_many_rows, unquoted_value};
 
@@ -16,7 +17,7 @@ const MIN_COPIED_BYTES: usize = 4 * 1024 * 1024;
 const COPIED_PER_BYTE: usize = 64;
 
 /// Converts a text with a single YAML document to JSON. Errors never quote a value, because rows may contain secrets.
-pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
+pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, ListError> {
     let mut reader = Reader { text, parser: Parser::new_from_str(text), line: 1, anchors: HashMap::new(), copied: 0 };
     let mut json = None;
     loop {
@@ -27,14 +28,14 @@ pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
                 let line = reader.line;
                 let document = reader.value(event, 0)?;
                 if document != "null" && json.replace(document).is_some() {
-                    return Err(format!(
+                    return Err(ListError(format!(
                         "line {line}: a second YAML document follows `---`; the rows must be one list"
-                    ));
+                    )));
                 }
             }
         }
     }
-    RawValue::from_string(json.unwrap_or_else(|| "null".to_owned())).map_err(|error| error.to_string())
+    RawValue::from_string(json.unwrap_or_else(|| "null".to_owned())).map_err(|error| ListError(error.to_string()))
 }
 
 /// A common cause of syntax errors.
@@ -81,7 +82,7 @@ struct Reader<'t> {
 }
 
 impl<'t> Reader<'t> {
-    fn next(&mut self) -> Result<Event<'t>, String> {
+    fn next(&mut self) -> Result<Event<'t>, ListError> {
         loop {
             let Some(next) = self.parser.next() else { return Ok(Event::StreamEnd) };
             let (event, span) = next.map_err(|error| self.syntax_error(&error))?;
@@ -98,9 +99,9 @@ impl<'t> Reader<'t> {
         format!("not YAML at line {line} column {column}: {cause}")
     }
 
-    fn value(&mut self, event: Event<'t>, depth: usize) -> Result<String, String> {
+    fn value(&mut self, event: Event<'t>, depth: usize) -> Result<String, ListError> {
         if depth > MAX_DEPTH {
-            return Err(format!("line {}: the YAML is nested more than {MAX_DEPTH} levels deep", self.line));
+            return Err(ListError(format!("line {}: the YAML is nested more than {MAX_DEPTH} levels deep", self.line)));
         }
         let (anchor, json) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -119,10 +120,10 @@ impl<'t> Reader<'t> {
                 return self.count_copy(json.len()).map(|()| json);
             }
             _ => {
-                return Err(format!(
+                return Err(ListError(format!(
                     "line {}: an alias refers to an anchor that is not fully defined before it",
                     self.line
-                ));
+                )));
             }
         };
         if anchor != 0 {
@@ -133,15 +134,18 @@ impl<'t> Reader<'t> {
         Ok(json)
     }
 
-    fn count_copy(&mut self, bytes: usize) -> Result<(), String> {
+    fn count_copy(&mut self, bytes: usize) -> Result<(), ListError> {
         self.copied += bytes;
         if self.copied > MIN_COPIED_BYTES + COPIED_PER_BYTE * self.text.len() {
-            return Err(format!("line {}: the aliases expand to too much data; write the rows out in full", self.line));
+            return Err(ListError(format!(
+                "line {}: the aliases expand to too much data; write the rows out in full",
+                self.line
+            )));
         }
         check_length(self.copied / 2)
     }
 
-    fn sequence(&mut self, depth: usize) -> Result<String, String> {
+    fn sequence(&mut self, depth: usize) -> Result<String, ListError> {
         let mut json = String::from("[");
         for count in 0..=MAX_LIST_ROWS {
             let event = self.next()?;
@@ -154,13 +158,13 @@ impl<'t> Reader<'t> {
         Err(too_many_rows())
     }
 
-    fn mapping(&mut self, depth: usize) -> Result<String, String> {
+    fn mapping(&mut self, depth: usize) -> Result<String, ListError> {
         let (mut own, mut merged) = (BTreeMap::new(), BTreeMap::new());
         while own.len() + merged.len() <= MAX_LIST_COLUMNS {
             let (key, style) = match self.next()? {
                 Event::MappingEnd => {
                     merged.append(&mut own);
-                    return serde_json::to_string(&merged).map_err(|error| error.to_string());
+                    return serde_json::to_string(&merged).map_err(|error| ListError(error.to_string()));
                 }
                 Event::Scalar(key, style, 0, _) => (key.into_owned(), style),
                 event @ (Event::Scalar(..) | Event::Alias(_)) => {
@@ -168,7 +172,10 @@ impl<'t> Reader<'t> {
                     (serde_json::from_str(&json).unwrap_or(json), ScalarStyle::DoubleQuoted)
                 }
                 _ => {
-                    return Err(format!("line {}: a mapping key must be a scalar, not a list or a mapping", self.line));
+                    return Err(ListError(format!(
+                        "line {}: a mapping key must be a scalar, not a list or a mapping",
+                        self.line
+                    )));
                 }
             };
             let (line, event) = (self.line, self.next()?);
@@ -179,9 +186,9 @@ impl<'t> Reader<'t> {
                     .map_err(|_| format!("line {line}: the value of `<<` must be a mapping or a list of mappings"))?;
                 all.into_iter().flatten().for_each(|(key, value)| _ = merged.entry(key).or_insert(value));
             } else if own.insert(key, RawValue::from_string(value).map_err(|error| error.to_string())?).is_some() {
-                return Err(format!("line {line}: a key is given twice in one mapping"));
+                return Err(ListError(format!("line {line}: a key is given twice in one mapping")));
             }
         }
-        Err(format!("line {}: a mapping has more than {MAX_LIST_COLUMNS} keys", self.line))
+        Err(ListError(format!("line {}: a mapping has more than {MAX_LIST_COLUMNS} keys", self.line)))
     }
 }

@@ -104,7 +104,7 @@ impl DpsConfig {
         let mut check = |setting: &str, outcome: Result<(), String>| {
             problems.extend(outcome.err().map(|why| format!("dps.{setting}: {why}")));
         };
-        check("id", check_id(&self.id));
+        check("id", check_id(&self.id).map_err(|error| error.to_string()));
         if let Some(IncomingCredentials { header, oauth2 }) = &self.incoming {
             check("incoming", require(header.is_some() || oauth2.is_some(), "set `header`, `oauth2` or both"));
             header.iter().for_each(|header| check("incoming.header", header.parsed_name().map(drop)));

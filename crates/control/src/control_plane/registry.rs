@@ -186,22 +186,38 @@ impl ControlPlaneRecord {
     ///
     /// # Errors
     /// Returns a description of the first problem.
-    pub fn check(&self) -> Result<(), String> {
-        check_id(&self.id).map_err(|why| format!("its ID {why}"))?;
+    pub fn check(&self) -> Result<(), InvalidRegistration> {
+        check_id(&self.id).map_err(InvalidRegistration::Id)?;
         if self.has_secret(|secret| matches!(secret, Secret::Env(_) | Secret::File(_))) {
-            return Err("its client secret must be a value, not a reference to a variable or file".to_owned());
+            return Err(InvalidRegistration::SecretReference);
         }
         Ok(())
     }
+}
+
+/// The ID of a control plane or a data plane is not valid. The message follows the name of the ID's field.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("must have 1 to {MAX_ID_BYTES} bytes, no control characters, and must not be . or ..")]
+pub struct InvalidPlaneId;
+
+/// Why a control plane's registration cannot be imported.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum InvalidRegistration {
+    /// The ID is not valid.
+    #[error("its ID {0}")]
+    Id(InvalidPlaneId),
+    /// The client secret refers to a variable or a file.
+    #[error("its client secret must be a value, not a reference to a variable or file")]
+    SecretReference,
 }
 
 /// Validates the ID of a control plane or data plane.
 ///
 /// # Errors
 /// Returns a description of the expected form.
-pub fn check_id(id: &str) -> Result<(), String> {
+pub fn check_id(id: &str) -> Result<(), InvalidPlaneId> {
     if id.is_empty() || id.len() > MAX_ID_BYTES || id.contains(is_unprintable) || matches!(id, "." | "..") {
-        return Err(format!("must have 1 to {MAX_ID_BYTES} bytes, no control characters, and must not be . or .."));
+        return Err(InvalidPlaneId);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use tenure_document::flow::spec::{HasSecrets, HttpSink, HttpSource, Secret, SourceSettings as _};
 
-use super::renewal::RenewableToken;
+use super::{InvalidTransfer, renewal::RenewableToken};
 
 /// The ID of the standard profile for pull transfers over HTTP.
 pub const HTTP_PULL_PROFILE: &str = "https://w3id.org/dspace-sig/profile/http-pull";
@@ -25,7 +25,7 @@ pub struct RemoteAddress {
     pub source: HttpSource,
     /// Present if the address has a refresh token that this data plane can use. An error matters only to the consumer of
     /// a pull transfer.
-    pub renewable: Option<Result<RenewableToken, String>>,
+    pub renewable: Option<Result<RenewableToken, InvalidTransfer>>,
 }
 
 impl RemoteAddress {
@@ -33,12 +33,14 @@ impl RemoteAddress {
     ///
     /// # Errors
     /// Fails if the address has another type than the profile requires, or lacks the https that it requires.
-    pub fn in_profile(self, profile: &str) -> Result<RemoteAddress, String> {
+    pub fn in_profile(self, profile: &str) -> Result<RemoteAddress, InvalidTransfer> {
         if STANDARD_PROFILES.contains(&profile) && !self.source.url.starts_with("https://") {
-            return Err("dataAddress.endpoint must be https for this transfer profile".to_owned());
+            return Err(InvalidTransfer("dataAddress.endpoint must be https for this transfer profile".to_owned()));
         }
         if self.sink.s3.is_some() && profile != S3_PUSH_PROFILE {
-            return Err(format!("an address of the type AmazonS3 requires the transfer profile {S3_PUSH_PROFILE}"));
+            return Err(InvalidTransfer(format!(
+                "an address of the type AmazonS3 requires the transfer profile {S3_PUSH_PROFILE}"
+            )));
         }
         Ok(self)
     }
@@ -46,9 +48,11 @@ impl RemoteAddress {
 
 impl RenewableToken {
     /// Checks that a transfer with the named profile may use this token's refresh endpoint.
-    pub(super) fn in_profile(self, profile: &str) -> Result<RenewableToken, String> {
+    pub(super) fn in_profile(self, profile: &str) -> Result<RenewableToken, InvalidTransfer> {
         if STANDARD_PROFILES.contains(&profile) && !self.is_encrypted {
-            return Err("the property refreshEndpoint must be https for this transfer profile".to_owned());
+            return Err(InvalidTransfer(
+                "the property refreshEndpoint must be https for this transfer profile".to_owned(),
+            ));
         }
         Ok(self)
     }

@@ -27,6 +27,11 @@ use crate::{
     store_entry::{Desired, Flow, StopRecord},
 };
 
+/// A control plane's message, or the profile that it names, does not describe a transfer that can run.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidTransfer(pub String);
+
 /// The prefix of the ID of every transfer's flow.
 pub const ID_PREFIX: &str = "dps.";
 /// Maximum number of ended transfers that are kept.

@@ -19,6 +19,8 @@ use tenure_document::{
     id::FlowId,
 };
 
+use super::InvalidTransfer;
+
 /// The label that names the other participant.
 pub const COUNTERPARTY_LABEL: &str = "counterparty";
 /// The labels that every transfer's flow gets.
@@ -162,13 +164,20 @@ impl Profile {
     ///
     /// # Errors
     /// Returns a description of the problem with the message or the profile.
-    pub fn flow(&self, id: FlowId, end: OpenEnd, value: impl Fn(&str) -> Option<String>) -> Result<Document, String> {
+    pub fn flow(
+        &self,
+        id: FlowId,
+        end: OpenEnd,
+        value: impl Fn(&str) -> Option<String>,
+    ) -> Result<Document, InvalidTransfer> {
         let (sends, pulls) = (matches!(end, OpenEnd::PushTo(_) | OpenEnd::Serve(_)), matches!(end, OpenEnd::Pull));
         let (half, side) = if sends { (&self.send, "send") } else { (&self.receive, "receive") };
         let ProfileFlow { labels, params, source, pull, codec, sink, placement, supervision } =
-            half.clone().ok_or_else(|| format!("the transfer profile has no `{side}` section"))?;
+            half.clone().ok_or_else(|| InvalidTransfer(format!("the transfer profile has no `{side}` section")))?;
         if pull.is_some() && !pulls {
-            return Err("`pull` is allowed only in the `receive` section of a pull profile".to_owned());
+            return Err(InvalidTransfer(
+                "`pull` is allowed only in the `receive` section of a pull profile".to_owned(),
+            ));
         }
         let (source, sink) = match (end, source, sink) {
             (OpenEnd::PushTo(sink), Some(source), None) if !source.capabilities().is_pushed => {
@@ -178,16 +187,18 @@ impl Profile {
                 (source, Sink::Serve(Serve { token }))
             }
             (OpenEnd::Ingest(_) | OpenEnd::Pull, _, Some(Sink::Serve(_))) => {
-                return Err("`receive` cannot have the sink `serve`, because that sink stores nothing".to_owned());
+                return Err(InvalidTransfer(
+                    "`receive` cannot have the sink `serve`, because that sink stores nothing".to_owned(),
+                ));
             }
             (OpenEnd::Ingest(token), None, Some(sink)) => (Ingest { token: Some(token), signature: None }.into(), sink),
             (OpenEnd::Pull, None, Some(sink)) => (pull.unwrap_or_default().source(), sink),
             _ => {
-                return Err(
+                return Err(InvalidTransfer(
                     "the transfer profile is invalid: `send` must have a source other than ingest and no sink, \
                      and `receive` must have a sink and no source"
                         .to_owned(),
-                );
+                ));
             }
         };
         let mut flow = Document {
@@ -203,9 +214,11 @@ impl Profile {
             backfill: None,
         };
         if pulls && flow.codec.position().is_some_and(|position| position.session().is_some()) {
-            return Err("the consumer of a pull transfer cannot use `position.session`, because it sends only the \
+            return Err(InvalidTransfer(
+                "the consumer of a pull transfer cannot use `position.session`, because it sends only the \
                         position to the provider; use a push transfer for this feed"
-                .to_owned());
+                    .to_owned(),
+            ));
         }
         let needs_header = pulls && flow.codec.position().is_some() && !flow.resumes_by_event_id();
         if let Some(http) = flow.source.get_mut::<HttpSource>().filter(|_| needs_header) {
@@ -213,10 +226,10 @@ impl Profile {
         }
         let open = open_names(&flow);
         if let Some(name) = flow.source.server_placeholders().find(|name| open.contains(*name)) {
-            return Err(format!(
+            return Err(InvalidTransfer(format!(
                 "the placeholder {{{name}}} in the source URL would let a transfer request choose the server \
                  that the source connects to; use the placeholder only in the URL's path or query"
-            ));
+            )));
         }
         for name in open {
             let text = external_value(&name, value(&name))?;
@@ -232,9 +245,9 @@ impl Profile {
 }
 
 /// Returns the document of a transfer's flow, or all of its problems in one message.
-pub(super) fn validated(flow: Document) -> Result<Document, String> {
-    let checked = flow.check().map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-    Ok(checked.into_document())
+pub(super) fn validated(flow: Document) -> Result<Document, InvalidTransfer> {
+    let checked = flow.check().map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "));
+    Ok(checked.map_err(InvalidTransfer)?.into_document())
 }
 
 /// Returns the names of the parameters that the flow uses in placeholders or columns but does not define.
@@ -251,18 +264,18 @@ fn open_names(flow: &Document) -> BTreeSet<String> {
 
 /// Validates a value that an external caller supplied for a placeholder. The value is sent to the upstream, where a
 /// line break could inject a second command and `..` could change a URL's path.
-fn external_value(name: &str, value: Option<String>) -> Result<String, String> {
+fn external_value(name: &str, value: Option<String>) -> Result<String, InvalidTransfer> {
     let value = value.ok_or_else(|| {
-        format!(
+        InvalidTransfer(format!(
             "the transfer profile requires {name:?}, but the asset's metadata or data address has no string or number \
              with that name"
-        )
+        ))
     })?;
     if value.contains(char::is_control) || value == ".." || value.len() > MAX_VALUE_BYTES {
-        return Err(format!(
+        return Err(InvalidTransfer(format!(
             "the value of {name:?} is invalid: it must not contain a control character, be `..`, or be \
              longer than {MAX_VALUE_BYTES} bytes"
-        ));
+        )));
     }
     Ok(value)
 }

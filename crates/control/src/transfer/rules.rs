@@ -14,7 +14,7 @@ use tenure_document::{
 };
 
 use super::{
-    FoundTransfer, Transfer, TransferApi,
+    FoundTransfer, InvalidTransfer, Transfer, TransferApi,
     TransferState::{self, Completed, Prepared, Preparing, Started, Starting, Suspended, Terminated},
     address::RemoteAddress,
     gateway::Gateway,
@@ -50,13 +50,13 @@ pub struct Signal {
 pub enum Verb {
     /// Create the transfer, in response to a `prepare` or `start` message. The first field is the digest of the
     /// message's content.
-    Create(String, Result<Box<NewTransfer>, String>),
+    Create(String, Result<Box<NewTransfer>, InvalidTransfer>),
     /// The provider has started. For a pull transfer, the message has the address to read from.
-    Started(Option<Result<RemoteAddress, String>>),
+    Started(Option<Result<RemoteAddress, InvalidTransfer>>),
     /// Suspend the transfer.
     Suspend,
     /// Resume the transfer, optionally to a new address.
-    Resume(Option<Result<RemoteAddress, String>>),
+    Resume(Option<Result<RemoteAddress, InvalidTransfer>>),
     /// Stop the transfer permanently.
     Terminate,
     /// The other party in the transfer has sent all of its data.
@@ -126,7 +126,7 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
     let found = match (records.map(|it| FoundTransfer::of(it).filter(|it| !is_foreign(it))), &signal.verb) {
         (Some(Some(found)), _) => found,
         (None, Verb::Create(digest, new)) => {
-            return Ok(created(signal, digest, *new.clone().map_err(Denial::Invalid)?));
+            return Ok(created(signal, digest, *new.clone().map_err(|error| Denial::Invalid(error.0))?));
         }
         (Some(None), Verb::Create(..)) => return Err(Denial::Taken),
         (_, _) => return Err(Denial::Unknown),
@@ -229,7 +229,7 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
         // The control plane has moved on, so notifications about the earlier state are obsolete.
         (transfer.is_start_unreported, transfer.failure, transfer.is_failure_unreported) = (false, None, false);
     }
-    set_address(&mut flow, &mut transfer, &signal.verb).map_err(Denial::Invalid)?;
+    set_address(&mut flow, &mut transfer, &signal.verb).map_err(|error| Denial::Invalid(error.0))?;
     transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), next)));
     if transfer.responses.len() > MAX_REMEMBERED_MESSAGES {
         transfer.responses.remove(1);
@@ -239,8 +239,8 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
 
 /// Applies the address in a `started` or `resume` message, if this side of the transfer is the one that connects. The
 /// other side ignores the address, which is its own.
-fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<(), String> {
-    let checked = |address: &Result<RemoteAddress, String>| address.clone()?.in_profile(&transfer.profile);
+fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<(), InvalidTransfer> {
+    let checked = |address: &Result<RemoteAddress, InvalidTransfer>| address.clone()?.in_profile(&transfer.profile);
     let pushes = !transfer.pulls
         && !flow.document.source.capabilities().is_pushed
         && matches!(flow.document.sink, Sink::Http(_));
@@ -260,7 +260,8 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
             let RemoteAddress { source, renewable, .. } = checked(address)?;
             let HttpSource { url, path, method, mut headers, tls_ca, reach, proxy, .. } = source;
             let current = TokenSecrets::of(&flow.document);
-            let http = flow.document.source.get_mut::<HttpSource>().ok_or("a pull transfer requires an http source")?;
+            let http = flow.document.source.get_mut::<HttpSource>();
+            let http = http.ok_or_else(|| InvalidTransfer("a pull transfer requires an http source".to_owned()))?;
             headers.extend(http.headers.remove_entry(POSITION_HEADER));
             *http = HttpSource { url, path, method, headers, tls_ca, reach, proxy, ..std::mem::take(http) };
             if let Some(renewal) = &mut transfer.renewal {
@@ -270,7 +271,9 @@ fn set_address(flow: &mut Flow, transfer: &mut Transfer, verb: &Verb) -> Result<
             validated(Document::clone(&flow.document))?;
         }
         Verb::Started(None) if transfer.pulls && flow.document.source.url() == Some(NO_ADDRESS) => {
-            return Err("dataAddress is missing, and the transfer profile has no `pull.url` to use instead".to_owned());
+            return Err(InvalidTransfer(
+                "dataAddress is missing, and the transfer profile has no `pull.url` to use instead".to_owned(),
+            ));
         }
         _ => (),
     }
@@ -283,7 +286,7 @@ fn set_token(
     renewal: &mut TokenRenewal,
     current: Option<TokenSecrets>,
     offered: Option<RenewableToken>,
-) -> Result<(), String> {
+) -> Result<(), InvalidTransfer> {
     match (offered, current.zip(renewal.grant.as_ref())) {
         // The control plane repeats an address whose refresh token may have been rotated since.
         (Some(offered), Some((current, grant))) if offered.grant.digest == grant.digest => current.put(document),
@@ -292,7 +295,9 @@ fn set_token(
             renewal.grant = Some(offered.grant);
         }
         (None, _) if renewal.is_required => {
-            return Err("dataAddress has no property refreshToken, which the transfer profile requires".to_owned());
+            return Err(InvalidTransfer(
+                "dataAddress has no property refreshToken, which the transfer profile requires".to_owned(),
+            ));
         }
         (None, _) => {
             TokenSecrets::remove(document);

@@ -15,7 +15,7 @@ use tenure_document::{
 };
 
 use super::{
-    FoundTransfer, TransferApi,
+    FoundTransfer, InvalidTransfer, TransferApi,
     TransferState::{self, *},
     address::RemoteAddress,
     gateway::{self, Gateway, GatewayDenial, GatewayRecord},
@@ -241,7 +241,7 @@ fn the_provider_of_a_pull_transfer_ignores_the_data_address_in_a_resume_request(
     plane.create(OpenEnd::Serve(Secret::Value("token".to_owned())), AnswerWhen::Stored).unwrap();
     let before = plane.flow().document.clone();
     plane.call(Verb::Suspend).unwrap();
-    assert_eq!(plane.call(Verb::Resume(Some(Err("not allowed".to_owned())))), Ok(Started));
+    assert_eq!(plane.call(Verb::Resume(Some(Err(InvalidTransfer("not allowed".to_owned()))))), Ok(Started));
     assert_eq!(plane.flow().document, before);
 }
 
@@ -346,7 +346,7 @@ fn the_consumer_of_a_pull_transfer_rejects_a_codec_with_feed_sessions() {
     let codec = json!({ "ndjson": { "position": { "at": "/n", "session": "/day" } } });
     let receive = json!({ "codec": codec, "sink": { "sqlite": { "path": "a.db", "table": "t" } } });
     let profile: Profile = serde_json::from_value(json!({ "receive": receive })).unwrap();
-    let why = profile.flow(FlowId::new("f").unwrap(), OpenEnd::Pull, |_| Some("1".to_owned())).unwrap_err();
+    let why = profile.flow(FlowId::new("f").unwrap(), OpenEnd::Pull, |_| Some("1".to_owned())).unwrap_err().0;
     assert!(why.contains("`position.session`"), "{why}");
 }
 

@@ -15,7 +15,7 @@ use crate::{
 pub(super) struct RemoteKeys {
     url: String,
     client: BoundedClient,
-    cache: Mutex<KeySetCache<Arc<KeySet>>>,
+    cache: Mutex<KeySetCache<Arc<KeySet>, String>>,
     /// Held during a fetch, so that concurrent requests share it. Requests that the cached keys verify do not wait.
     fetch_lock: tokio::sync::Mutex<()>,
 }
@@ -50,7 +50,7 @@ impl RemoteKeys {
         KeySet::parse(&self.client.document(request).await?).map(Arc::new)
     }
 
-    fn cache(&self) -> MutexGuard<'_, KeySetCache<Arc<KeySet>>> {
+    fn cache(&self) -> MutexGuard<'_, KeySetCache<Arc<KeySet>, String>> {
         self.cache.lock()
     }
 }

@@ -263,6 +263,32 @@ impl Default for RemovalPolicy {
     }
 }
 
+/// A catalog's list cannot be read completely, or the catalog cannot use it. The message never quotes a row, which may
+/// contain secrets.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ListError(pub String);
+
+impl ListError {
+    /// Puts the file or the page that has the problem before the message.
+    #[must_use]
+    pub fn at(self, place: &str) -> ListError {
+        ListError(format!("{place}: {self}"))
+    }
+}
+
+impl From<String> for ListError {
+    fn from(message: String) -> ListError {
+        ListError(message)
+    }
+}
+
+impl From<&str> for ListError {
+    fn from(message: &str) -> ListError {
+        ListError(message.to_owned())
+    }
+}
+
 /// A percentage from `0%` to `100%`, for example `5%`.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]

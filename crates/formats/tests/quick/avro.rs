@@ -7,7 +7,7 @@ fn convert(schemas: &[Value], data: &[u8]) -> Result<String, String> {
     let mut references = Vec::from_iter(schemas.iter().map(Value::to_string));
     let schema = references.pop().unwrap();
     converter.add_schema(1, SchemaFormat::Avro, &schema, &references);
-    converter.convert(&[b"\0\0\0\0\x01", data].concat(), None)
+    converter.convert(&[b"\0\0\0\0\x01", data].concat(), None).map_err(|error| error.0)
 }
 
 fn record(name: &str, fields: &Value) -> Value {

@@ -70,7 +70,7 @@ fn an_invalid_message_is_rejected_with_its_cause() {
         (nested(11, &deep(&|inner| nested(6, &nested(1, inner)))), "levels deep"),
         (deep(&|inner| field(50, WireType::StartGroup, inner)), "recursion limit"),
     ] {
-        let error = converter.convert(&message, None).unwrap_err();
+        let error = converter.convert(&message, None).unwrap_err().0;
         assert!(error.contains(cause), "{cause}: {error}");
     }
 }

@@ -59,10 +59,10 @@ fn a_protobuf_message_is_converted_only_if_the_registry_gives_it_the_type_of_the
         (3, &[0], "schema 3 is for another format"),
         (9, &[0], "the registry has no schema 9"),
     ] {
-        let error = convert(id, indexes).unwrap_err();
+        let error = convert(id, indexes).unwrap_err().0;
         assert!(error.contains(cause), "{error}");
     }
-    let without_header = converter.convert(b"\x0a\x01x", None).unwrap_err();
+    let without_header = converter.convert(b"\x0a\x01x", None).unwrap_err().0;
     assert!(without_header.contains("does not start with the ID of a schema"), "{without_header}");
     assert_eq!([1, 9].map(|id| converter.missing_schema(&enveloped(id, b""))), [None, Some(9)]);
 }
@@ -86,7 +86,7 @@ fn a_key_is_decoded_in_the_format_of_its_own_schema() {
         (&of_avro, enveloped(9, b""), "has no schema 9"),
         (&of_avro, b"plain".to_vec(), "remove `at`"),
     ] {
-        let error = converter.convert_key(&key).unwrap_err();
+        let error = converter.convert_key(&key).unwrap_err().0;
         assert!(error.contains(cause), "{error}");
     }
 }

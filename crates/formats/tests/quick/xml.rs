@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 use tenure_codec::conversion::Converter;
 
 fn convert(message: impl AsRef<[u8]>) -> Result<Value, String> {
-    let json = crate::converter(json!("xml"), json!({})).convert(message.as_ref(), None)?;
+    let json = crate::converter(json!("xml"), json!({})).convert(message.as_ref(), None).map_err(|error| error.0)?;
     Ok(serde_json::from_str(&json).unwrap())
 }
 

@@ -10,7 +10,7 @@ use tenure_control::{
     cluster_state::ClusterState,
 };
 use tenure_document::{
-    catalog::{CatalogDocument, ListSplit, RowFormat},
+    catalog::{CatalogDocument, ListError, ListSplit, RowFormat},
     flow::{
         Document, Spec,
         spec::{HasSecrets, Param, Secret},
@@ -43,7 +43,7 @@ pub struct Lister {
 
 impl Lister {
     /// Reads all of the catalog's rows, or returns the reason why that failed.
-    pub(super) async fn list(&self, mut catalog: CatalogDocument, keyring: &Keyring) -> Result<Listing, String> {
+    pub(super) async fn list(&self, mut catalog: CatalogDocument, keyring: &Keyring) -> Result<Listing, ListError> {
         let template = opened_template(&mut catalog, keyring)?;
         let read = self.world.timeout(READ_TIMEOUT, self.rows.read(&catalog.from)).await;
         let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the catalog's rows"))??;

@@ -69,10 +69,10 @@ impl MySqlReader {
     ///
     /// # Errors
     /// Fails if the query or `take` fails. The reader must then be dropped.
-    pub async fn each(
+    pub async fn each<E: ToString>(
         &mut self,
         query: &str,
-        mut take: impl FnMut(MySqlRow) -> Result<(), String>,
+        mut take: impl FnMut(MySqlRow) -> Result<(), E>,
     ) -> Result<(), Reason> {
         let connection = &mut self.session.connection;
         let read = async {
@@ -80,7 +80,7 @@ impl MySqlReader {
             connection.prep(query).await?;
             let mut rows = connection.query_iter(query).await?;
             while let Some(row) = rows.next().await? {
-                take(MySqlRow(row)).map_err(SqlError::refused)?;
+                take(MySqlRow(row)).map_err(|error| SqlError::refused(error.to_string()))?;
             }
             Ok(rows.drop_result().await?)
         };

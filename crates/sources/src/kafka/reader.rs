@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tenure_codec::{
-    conversion::split_envelope,
+    conversion::{ConversionError, split_envelope},
     decoder::{BrokerFacts, HeaderVisitor, MessageMetadata},
     record::Position,
 };
@@ -103,7 +103,7 @@ struct KafkaMessage {
     topic: String,
     partition: i32,
     record: Option<KafkaRecord>,
-    decoded_key: Option<Result<String, String>>,
+    decoded_key: Option<Result<String, ConversionError>>,
 }
 
 impl MessageMetadata for KafkaMessage {

@@ -9,7 +9,10 @@
 use hyper::{HeaderMap, header::CONTENT_RANGE};
 use serde_json::value::RawValue;
 use tenure_codec::list::{at_pointer, elements, members};
-use tenure_document::flow::spec::{ListedLink, NextPage, Value, Values};
+use tenure_document::{
+    catalog::ListError,
+    flow::spec::{ListedLink, NextPage, Value, Values},
+};
 use url::Url;
 
 use super::{MAX_LINKS, UnreadableLink, next_link};
@@ -185,7 +188,7 @@ impl PagingInfo {
     ///
     /// # Errors
     /// Fails if the link is not a valid URL or has a different origin.
-    pub fn next_url(&self, url: &Url) -> Result<Option<Url>, String> {
+    pub fn next_url(&self, url: &Url) -> Result<Option<Url>, ListError> {
         let Some((place, written)) = &self.next_url else { return Ok(None) };
         let mut next = url
             .join(written)
@@ -206,7 +209,7 @@ impl PagingInfo {
     ///
     /// # Errors
     /// Fails if a field or header indicates that there are more rows.
-    pub fn check_is_last(&self, rows: usize, pages: usize) -> Result<(), String> {
+    pub fn check_is_last(&self, rows: usize, pages: usize) -> Result<(), ListError> {
         let token = self.token.as_ref().filter(|_| !self.is_flagged_last);
         // A cursor suggests more rows only on the first page. If there were earlier pages, the service links its pages
         // by URL. It marks the last page by omitting the URL, and may still send a cursor.
@@ -223,12 +226,12 @@ impl PagingInfo {
     ///
     /// # Errors
     /// Fails if it has fewer.
-    pub fn check_totals(&self, rows: usize, pages: usize) -> Result<(), String> {
+    pub fn check_totals(&self, rows: usize, pages: usize) -> Result<(), ListError> {
         for (stated, read, unit) in [(&self.rows, rows, "rows"), (&self.pages, pages, "pages")] {
             if let Some(StatedCount { number, place, .. }) = stated.as_ref().filter(|it| it.number > read as u64) {
                 let why = format!("{place} counts {number} {unit}, but the list ended after {read}");
                 return Err(if pages > 1 {
-                    format!("{why}; the list may have changed while it was being read")
+                    ListError(format!("{why}; the list may have changed while it was being read"))
                 } else {
                     incomplete_list_error(&why)
                 });
@@ -370,7 +373,7 @@ impl PagingInfo {
 ///
 /// # Errors
 /// Fails unless the link has the origin of `url`.
-pub fn within_origin(next: Url, url: &Url, place: &str) -> Result<Url, String> {
+pub fn within_origin(next: Url, url: &Url, place: &str) -> Result<Url, ListError> {
     if next.origin() == url.origin() {
         return Ok(next);
     }
@@ -380,12 +383,12 @@ pub fn within_origin(next: Url, url: &Url, place: &str) -> Result<Url, String> {
     )))
 }
 
-/// Builds the error message for a list that has more pages which cannot be fetched.
-pub fn incomplete_list_error(why: &str) -> String {
-    format!(
+/// Builds the error for a list that has more pages which cannot be fetched.
+pub fn incomplete_list_error(why: &str) -> ListError {
+    ListError(format!(
         "the response is one page of several: {why}; set `next`, use a command (`exec`) to fetch all pages, or set \
          `paged: false` if the response is complete"
-    )
+    ))
 }
 
 pub(super) fn is_url(text: &str) -> bool {

@@ -1,6 +1,6 @@
 //! Reads what `tenure verify` needs from MySQL or MariaDB. Each call uses one snapshot, which locks no rows.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use tenure_document::flow::spec::Secret;
 use tenure_sinks::mysql::{MySqlReader, MySqlRow, identifier, literal, table_name};
@@ -77,7 +77,7 @@ impl Snapshot {
     async fn each(&mut self, query: &str, mut take: impl FnMut(MySqlRow)) -> Result<(), VerifyError> {
         let take = |row| {
             take(row);
-            Ok(())
+            Ok::<_, Infallible>(())
         };
         Ok(self.0.each(query, take).await?)
     }

@@ -149,7 +149,7 @@ impl Sample {
                 let all = received.messages.iter().chain([&received.stream]);
                 self.originals = all.filter(|bytes| !bytes.is_empty()).take(limit).cloned().collect();
                 let converted = self.originals.iter().map(|bytes| converter.convert(bytes, declared));
-                converted.collect::<Result<_, _>>().map_err(|why| failed(&masks.text(&why)))?
+                converted.collect::<Result<_, _>>().map_err(|why| failed(&masks.text(&why.0)))?
             }
             None => received.messages(limit, is_complete, charset),
         };

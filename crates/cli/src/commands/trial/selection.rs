@@ -8,7 +8,7 @@ use tenure_control::{
     cluster_state::ClusterState,
 };
 use tenure_document::{
-    catalog::CatalogDocument,
+    catalog::{CatalogDocument, ListError},
     flow::{Document, Spec},
 };
 use tenure_identity::http;
@@ -42,7 +42,7 @@ pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands:
     let mut first_error = None;
     for catalog in all.catalogs.iter().map(|catalog| &catalog.document) {
         let name = &catalog.catalog;
-        let failed = |why: String| Failure::failed(format!("cannot read the rows of the catalog {name}: {why}"));
+        let failed = |why: ListError| Failure::failed(format!("cannot read the rows of the catalog {name}: {why}"));
         let (template, rows) = read(catalog, &sources).await.map_err(failed)?;
         let filled = rows.rows().iter().zip(1..).flat_map(|(row, number)| template.fill(number, row));
         for row in filled.flat_map(|row| parts(catalog, row)) {
@@ -71,7 +71,7 @@ pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands:
 }
 
 /// Parses a catalog's templates, and reads its rows on this machine.
-async fn read(catalog: &CatalogDocument, sources: &RowSources) -> Result<(Template, RowList), String> {
+async fn read(catalog: &CatalogDocument, sources: &RowSources) -> Result<(Template, RowList), ListError> {
     let template = Template::new(catalog).map_err(|problems| problems[0].to_string())?;
     let rows = tokio::time::timeout(READ_TIMEOUT, sources.read(&catalog.from)).await;
     let rows = rows.map_err(|_| format!("timed out after {READ_TIMEOUT:?}"))??;

@@ -13,6 +13,7 @@ mod rollout;
 use std::{collections::BTreeMap, sync::Arc};
 
 use tenure_document::{
+    catalog::ListError,
     flow::Document,
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     moment::Moment,
@@ -56,7 +57,7 @@ pub enum Input {
     /// Time has passed, or the cluster state has changed.
     Tick,
     /// A read of the catalog's list has finished. Contains either all rows or an error.
-    Read(ListReaderId, Result<Listing, String>),
+    Read(ListReaderId, Result<Listing, ListError>),
     /// A commit has finished.
     CommitFinished(ListReaderId, BatchResult),
     /// A commit was not attempted, because one of its flows cannot be changed at the moment.

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tenure_document::{
-    catalog::MIN_READ_INTERVAL,
+    catalog::{ListError, MIN_READ_INTERVAL},
     id::{FlowId, Revision},
     moment::Moment,
     release::unread_catalog,
@@ -61,7 +61,7 @@ enum Reading {
     UnderWay,
     /// The read of the catalog's rows has finished. The rows are compared with the existing flows once no commit is in
     /// flight.
-    Ended(Result<Listing, String>),
+    Ended(Result<Listing, ListError>),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -169,7 +169,7 @@ impl Reader {
         (self.reads_completed, self.ended_at, self.report_at) = (Some(self.reads_requested), now, now);
         let survey = match read {
             Ok(listing) => Survey::of(listing, &self.owner, document.adopt, known.state),
-            Err(why) => {
+            Err(ListError(why)) => {
                 self.reading = Reading::Next(now.after(document.every.0.min(MAX_READ_RETRY_DELAY)));
                 return self.error = Some(why);
             }

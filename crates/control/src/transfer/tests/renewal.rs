@@ -6,6 +6,7 @@ use super::*;
 use crate::{
     flow_status::state::{Facts, observed},
     transfer::{
+        InvalidTransfer,
         address::HTTP_PULL_PROFILE,
         gateway::Participants,
         renewal::{
@@ -29,7 +30,7 @@ fn secrets(name: &str) -> TokenSecrets {
 }
 
 /// Returns an address whose token lasts five minutes.
-fn renewable(name: &str, is_encrypted: bool) -> Option<Result<RemoteAddress, String>> {
+fn renewable(name: &str, is_encrypted: bool) -> Option<Result<RemoteAddress, InvalidTransfer>> {
     let grant = TokenGrant { digest: name.to_owned(), lifetime_seconds: 300, is_form_in_query: false, failure: None };
     let token = RenewableToken { secrets: secrets(name), grant, is_encrypted };
     Some(Ok(RemoteAddress { renewable: Some(Ok(token)), ..address("https://provider.example") }))

@@ -15,6 +15,7 @@ use tenure_control::{
     store_entry::{Desired, Flow},
 };
 use tenure_document::{
+    catalog::ListError,
     flow::{
         Document,
         spec::{Span, Tcp},
@@ -269,7 +270,7 @@ impl World {
     }
 
     /// Returns the result of reading the catalog's source, or `None` if the read never completes.
-    fn listing(&self, catalog: &CatalogName) -> Option<Result<Listing, String>> {
+    fn listing(&self, catalog: &CatalogName) -> Option<Result<Listing, ListError>> {
         let (source, mut listing) = (&self.sources[catalog], Listing::default());
         for (number, row) in &source.rows {
             let without_id = |invalid_id| Err(BadRow { flow: None, why: row.clone(), invalid_id });
@@ -282,7 +283,7 @@ impl World {
         }
         match source.behaviour.as_str() {
             "stalls" => None,
-            "fails" => Some(Err("the source fails".to_owned())),
+            "fails" => Some(Err("the source fails".into())),
             _ => Some(Ok(listing)),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::value::RawValue;
 use tenure_codec::list::{MAX_LIST_ROWS, RowList};
-use tenure_document::catalog::RowFormat;
+use tenure_document::catalog::{ListError, RowFormat};
 
 use super::{Template, filter, row::Row, slot};
 
@@ -17,24 +17,26 @@ impl Template {
     /// # Errors
     /// Fails if `each` makes too many rows. Also fails if no row has a column that `each` or `where` requires, because
     /// the list would silently appear to be empty.
-    pub fn check_list(&self, list: &RowList) -> Result<(), String> {
+    pub fn check_list(&self, list: &RowList) -> Result<(), ListError> {
         let rows = list.rows();
         let hint = if list.format == Some(RowFormat::Csv) { "; the first line must name the columns" } else { "" };
         if let Some(each) = self.each.as_ref().filter(|_| !rows.is_empty()) {
             if rows.iter().all(|row| each.is_absent_from(row)) {
-                return Err(format!("no row has the column {}, which `each` refers to{hint}", each.pointer));
+                return Err(ListError(format!("no row has the column {}, which `each` refers to{hint}", each.pointer)));
             }
             let mut count = 0;
             for row in rows {
                 count += self.expand(row).count();
                 if count > MAX_LIST_ROWS {
-                    return Err(format!("`each` makes more than {MAX_LIST_ROWS} rows; use several catalogs"));
+                    return Err(ListError(format!(
+                        "`each` makes more than {MAX_LIST_ROWS} rows; use several catalogs"
+                    )));
                 }
             }
         }
         let needed = self.only.iter().filter(|(_, values)| !values.include(None));
         match self.absent(needed.map(|(column, _)| column.as_str()).collect(), rows).first() {
-            Some(column) => Err(format!("no row has the column {column}, which `where` refers to{hint}")),
+            Some(column) => Err(ListError(format!("no row has the column {column}, which `where` refers to{hint}"))),
             None => Ok(()),
         }
     }

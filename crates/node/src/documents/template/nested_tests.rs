@@ -97,11 +97,11 @@ fn a_malformed_array_or_element_is_a_bad_row_without_an_id() {
 fn a_list_is_rejected_if_each_finds_no_array_or_too_many_rows() {
     let template = template(json!({ "each": "/feeds", "where": { "on": true } }));
     let check = |rows: Value| template.check_list(&list(rows));
-    assert!(check(json!([{ "feed": [] }])).unwrap_err().contains("/feeds, which `each` refers to"));
-    assert!(check(json!([{ "on": true, "feeds": [{}] }])).unwrap_err().contains("on, which `where` refers to"));
+    assert!(check(json!([{ "feed": [] }])).unwrap_err().0.contains("/feeds, which `each` refers to"));
+    assert!(check(json!([{ "on": true, "feeds": [{}] }])).unwrap_err().0.contains("on, which `where` refers to"));
     assert_eq!([check(json!([])), check(json!([{ "feeds": null }]))], [Ok(()), Ok(())]);
     let large = json!({ "feeds": vec![1; 10_000] });
-    assert!(check(json!(vec![large; 11])).unwrap_err().contains("more than 100000 rows"));
+    assert!(check(json!(vec![large; 11])).unwrap_err().0.contains("more than 100000 rows"));
 }
 
 #[test]

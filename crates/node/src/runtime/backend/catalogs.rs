@@ -103,7 +103,11 @@ impl CatalogBackend for ServerBackend {
                 stamp: &Stamp::default(),
             };
             let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), update)?;
-            let listing = self.lister.list(document.clone(), &keyring).await.map_err(BackendError::Unreadable)?;
+            let listing = self
+                .lister
+                .list(document.clone(), &keyring)
+                .await
+                .map_err(|error| BackendError::Unreadable(error.0))?;
             let snapshot = self.read_model.snapshot();
             let samples = listing.flows(snapshot.records()).take(MAX_PREVIEW_SAMPLES).map(|it| it.hidden()).collect();
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);

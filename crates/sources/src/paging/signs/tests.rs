@@ -8,9 +8,9 @@ fn url() -> Url {
 
 /// Returns the outcome after a first page with two rows: the next URL, the end of the list, or an error.
 fn after(signs: &PagingInfo) -> Result<Option<String>, String> {
-    match signs.next_url(&url())? {
+    match signs.next_url(&url()).map_err(|error| error.0)? {
         Some(next) => Ok(Some(next.into())),
-        None => signs.check_is_last(2, 1).map(|()| None),
+        None => signs.check_is_last(2, 1).map(|()| None).map_err(|error| error.0),
     }
 }
 
@@ -105,7 +105,7 @@ fn a_paged_list_is_rejected_if_it_has_fewer_rows_than_its_reported_total() {
     let mut last = with_fields(r#""count": 3, "paging": {"cursors": {"after": "c"}}"#);
     last.keep_totals_of(with_fields(r#""count": 4"#));
     assert_eq!(last.check_is_last(4, 2), Ok(()));
-    assert!(last.check_is_last(3, 2).unwrap_err().contains("counts 4 rows"));
+    assert!(last.check_is_last(3, 2).unwrap_err().0.contains("counts 4 rows"));
 }
 
 #[test]
