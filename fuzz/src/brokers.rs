@@ -12,6 +12,7 @@ use kafka_protocol::{
 };
 use tenure_document::flow::spec::MqttVersion;
 use tenure_sources::{
+    broker_data::InvalidBrokerData,
     kafka::{batches::FetchedBatches, responses},
     mqtt::packets::MqttCodec,
     nats::frames::NatsDecoder,
@@ -28,8 +29,8 @@ const MAX_BUFFERED_BYTES: usize = MAX_MESSAGE_BYTES + 256 * 1024;
 fn frames<T>(
     data: &[u8],
     chunk: usize,
-    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<T>, String>,
-) -> Vec<Result<T, String>> {
+    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<T>, InvalidBrokerData>,
+) -> Vec<Result<T, InvalidBrokerData>> {
     let (mut input, mut frames) = (BytesMut::new(), Vec::new());
     for bytes in data.chunks(chunk) {
         input.extend_from_slice(bytes);
@@ -47,7 +48,7 @@ fn frames<T>(
 fn check<T: PartialEq + Debug, D>(
     mut draw: Draw<'_>,
     new: impl Fn() -> D,
-    decode: fn(&mut D, &mut BytesMut) -> Result<Option<T>, String>,
+    decode: fn(&mut D, &mut BytesMut) -> Result<Option<T>, InvalidBrokerData>,
 ) {
     let (chunk, data) = (usize::from(draw.byte()) + 1, draw.rest());
     let [whole, chunked] = [usize::MAX, chunk].map(|chunk| {

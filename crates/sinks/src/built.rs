@@ -3,7 +3,10 @@
 use tenure_codec::record::{Cell, Row};
 use tenure_document::flow::{Reason, reason::Code, spec::Sink};
 
-use crate::{database::DatabaseKind, postgres::PostgresSinks, required::RequiredColumns, sqlite::SqliteSinks};
+use crate::{
+    database::DatabaseKind, invalid_row::InvalidRow, postgres::PostgresSinks, required::RequiredColumns,
+    sqlite::SqliteSinks,
+};
 
 const ALWAYS_BUILT: &[&dyn DatabaseKind] = &[&PostgresSinks, &SqliteSinks];
 /// The kinds that need a cargo feature.
@@ -39,9 +42,11 @@ pub fn not_built(kind: &str) -> Reason {
 ///
 /// # Errors
 /// Returns the reason why the sink would reject the record.
-pub fn check_row(sink: &Sink, row: Row<'_>) -> Result<(), String> {
+pub fn check_row(sink: &Sink, row: Row<'_>) -> Result<(), InvalidRow> {
     let Some((kind, table)) = find(sink.kind()).zip(sink.table()) else { return Ok(()) };
-    RequiredColumns::of(sink.settings()).check_cells(|cell| row.cell(cell) == Cell::Null)?;
+    RequiredColumns::of(sink.settings()).check_cells(|cell| row.cell(cell) == Cell::Null).map_err(InvalidRow)?;
     let mut cells = table.columns.iter().zip(row.iter());
-    cells.try_for_each(|((name, column), cell)| kind.check_value(name, column, cell, table.empty_as_null))
+    cells
+        .try_for_each(|((name, column), cell)| kind.check_value(name, column, cell, table.empty_as_null))
+        .map_err(InvalidRow)
 }

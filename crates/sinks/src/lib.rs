@@ -12,6 +12,7 @@ mod database;
 mod flow_rows;
 mod handle;
 mod http;
+pub mod invalid_row;
 mod load;
 #[cfg(feature = "mongodb")]
 pub mod mongodb;

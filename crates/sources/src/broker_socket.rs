@@ -22,6 +22,7 @@ use tokio::{
 
 use crate::{
     broker::{BrokerOpening, failed},
+    broker_data::InvalidBrokerData,
     bytes::poll_read,
     handshake::{Handshake, Request, perform},
     tcp::{connection_failed, poll_send},
@@ -94,7 +95,7 @@ impl BrokerSocket {
         tunnel.receive(&received, &mut self.input, &mut self.output).map_err(|why| self.invalid_frame(&why))
     }
 
-    fn invalid_frame(&self, why: &str) -> Reason {
+    fn invalid_frame(&self, why: &InvalidBrokerData) -> Reason {
         failed(format!("{} sent an invalid WebSocket frame: {why}", self.address))
     }
 

@@ -3,6 +3,8 @@
 mod admission;
 mod answered;
 mod broker;
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
+pub mod broker_data;
 mod broker_opener;
 pub mod broker_rules;
 #[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]

@@ -12,6 +12,8 @@ use tokio_tungstenite::tungstenite::protocol::frame::{
     coding::{Control, Data, OpCode},
 };
 
+use crate::broker_data::InvalidBrokerData;
+
 /// The limit of RFC 6455 for the payload of a ping, a pong or a close frame.
 const MAX_CONTROL_BYTES: u64 = 125;
 
@@ -30,24 +32,35 @@ impl WebSocketTunnel {
     ///
     /// # Errors
     /// Describes an invalid frame.
-    pub fn receive(&mut self, bytes: &[u8], input: &mut BytesMut, output: &mut Vec<u8>) -> Result<(), String> {
+    pub fn receive(
+        &mut self,
+        bytes: &[u8],
+        input: &mut BytesMut,
+        output: &mut Vec<u8>,
+    ) -> Result<(), InvalidBrokerData> {
         self.unread.extend_from_slice(bytes);
         while !self.has_closed {
             let passed = self.remaining.min(self.unread.len() as u64);
             input.extend_from_slice(&self.unread.split_to(passed as usize));
             self.remaining -= passed;
             let mut cursor = Cursor::new(&self.unread[..]);
-            let Some((header, length)) = FrameHeader::parse(&mut cursor).map_err(|error| error.to_string())? else {
+            let Some((header, length)) =
+                FrameHeader::parse(&mut cursor).map_err(|error| InvalidBrokerData(error.to_string()))?
+            else {
                 break;
             };
             let start = cursor.position() as usize;
             match header.opcode {
-                _ if header.mask.is_some() || header.rsv1 => return Err("a frame is masked or compressed".into()),
+                _ if header.mask.is_some() || header.rsv1 => {
+                    return Err(InvalidBrokerData("a frame is masked or compressed".into()));
+                }
                 OpCode::Data(_) => {
                     self.unread.advance(start);
                     self.remaining = length;
                 }
-                OpCode::Control(_) if length > MAX_CONTROL_BYTES => return Err("a control frame is too long".into()),
+                OpCode::Control(_) if length > MAX_CONTROL_BYTES => {
+                    return Err(InvalidBrokerData("a control frame is too long".into()));
+                }
                 OpCode::Control(_) if self.unread.len() < start + length as usize => break,
                 OpCode::Control(kind) => {
                     let payload = self.unread.split_to(start + length as usize).split_off(start);

@@ -6,19 +6,19 @@ use super::{
     kind::{ColumnKind, Kind},
     text::text_cell,
 };
-use crate::convert::is_null;
+use crate::{convert::is_null, invalid_row::InvalidRow};
 
 /// Checks that a column of type `sql_type` accepts `cell`, as the sink does before it sends a row. Only the server can
 /// check other types than the common built-in ones, so their values pass.
 ///
 /// # Errors
 /// Returns the reason why the sink would reject the row.
-pub fn check_value(sql_type: &str, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
+pub fn check_value(sql_type: &str, cell: Cell<'_>, empty_as_null: bool) -> Result<(), InvalidRow> {
     let (kind, sql_type) = (column_kind(sql_type), normalised(sql_type));
     if !is_null(cell, empty_as_null && !kind.is_text()) {
-        text_cell(cell, kind).map(drop)
+        text_cell(cell, kind).map(drop).map_err(InvalidRow)
     } else if sql_type.contains(" not null") || sql_type.contains(" primary key") {
-        Err("the value is missing, and the column does not allow NULL".to_owned())
+        Err(InvalidRow("the value is missing, and the column does not allow NULL".to_owned()))
     } else {
         Ok(())
     }

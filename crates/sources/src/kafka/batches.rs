@@ -9,6 +9,7 @@ use super::{
     legacy::{self, LegacyBatch},
     records::{BatchHeader, KafkaRecord},
 };
+use crate::broker_data::InvalidBrokerData;
 
 /// The number of bytes at the start of a batch that its checksum does not cover.
 const UNCHECKED_BYTES: usize = 21;
@@ -43,7 +44,11 @@ impl FetchedBatches {
     ///
     /// # Errors
     /// Describes an invalid batch header.
-    pub fn new(partition: i32, mut bytes: Bytes, aborted: BTreeSet<(i64, i64)>) -> Result<FetchedBatches, String> {
+    pub fn new(
+        partition: i32,
+        mut bytes: Bytes,
+        aborted: BTreeSet<(i64, i64)>,
+    ) -> Result<FetchedBatches, InvalidBrokerData> {
         let (mut size, mut end) = (0, 0);
         loop {
             match extent(&bytes[size..]) {
@@ -51,7 +56,7 @@ impl FetchedBatches {
                     (size, end) = (size + length, last.saturating_add(1));
                 }
                 Err(error) if size == 0 => {
-                    return Err(format!("partition {partition} has an unreadable batch: {error}"));
+                    return Err(InvalidBrokerData(format!("partition {partition} has an unreadable batch: {error}")));
                 }
                 Ok(_) | Err(_) => break,
             }
@@ -74,7 +79,7 @@ impl FetchedBatches {
     ///
     /// # Errors
     /// Describes an invalid message.
-    pub fn next_record(&mut self) -> Result<Option<KafkaRecord>, String> {
+    pub fn next_record(&mut self) -> Result<Option<KafkaRecord>, InvalidBrokerData> {
         if let Some(batch) = &mut self.legacy {
             return Ok(batch.next_record());
         }
@@ -89,19 +94,21 @@ impl FetchedBatches {
     ///
     /// # Errors
     /// Describes a batch that is damaged, or that has more than `max_bytes` after decompression.
-    pub fn next_batch(&mut self, max_bytes: usize) -> Result<bool, String> {
+    pub fn next_batch(&mut self, max_bytes: usize) -> Result<bool, InvalidBrokerData> {
         (self.current, self.legacy) = (None, None);
         if legacy::may_start(&self.rest)
-            && let Some((length, last)) = legacy::extent(&self.rest)?
+            && let Some((length, last)) = legacy::extent(&self.rest).map_err(InvalidBrokerData)?
         {
             let (batch, partition) = (LegacyBatch::open(self.rest.split_to(length), max_bytes), self.partition);
             self.legacy = Some(batch.map_err(|why| {
-                format!("the old-format batch that ends at offset {last} of partition {partition} is unreadable: {why}")
+                InvalidBrokerData(format!(
+                    "the old-format batch that ends at offset {last} of partition {partition} is unreadable: {why}"
+                ))
             })?);
             self.epoch_and_last = (NO_EPOCH, last);
             return Ok(true);
         }
-        let Some(header) = BatchHeader::read(&self.rest)? else { return Ok(false) };
+        let Some(header) = BatchHeader::read(&self.rest).map_err(InvalidBrokerData)? else { return Ok(false) };
         self.epoch_and_last = (header.leader_epoch, header.last_offset);
         while self.upcoming_aborts.first().is_some_and(|(first, _)| *first <= header.last_offset) {
             self.aborted_producers.extend(self.upcoming_aborts.pop_first().map(|(_, producer)| producer));
@@ -140,7 +147,9 @@ fn extent(bytes: &[u8]) -> Result<Option<(usize, i64)>, String> {
     Ok(BatchHeader::read(bytes)?.map(|header| (header.size, header.last_offset)))
 }
 
-fn unreadable(partition: i32, header: &BatchHeader, why: &str) -> String {
+fn unreadable(partition: i32, header: &BatchHeader, why: &str) -> InvalidBrokerData {
     let (first, last) = (header.first_offset, header.last_offset);
-    format!("the batch with the offsets {first} to {last} of partition {partition} is unreadable: {why}")
+    InvalidBrokerData(format!(
+        "the batch with the offsets {first} to {last} of partition {partition} is unreadable: {why}"
+    ))
 }

@@ -126,6 +126,7 @@ mod tests {
     use bytes::BufMut;
 
     use super::*;
+    use crate::broker_data::InvalidBrokerData;
     use crate::kafka::batches::FetchedBatches;
 
     const SNAPPY: u8 = 2;
@@ -151,7 +152,7 @@ mod tests {
     }
 
     /// Returns the offset, the timestamp and the value of each message, and then the offset of the next fetch.
-    fn read(bytes: &[u8]) -> Result<String, String> {
+    fn read(bytes: &[u8]) -> Result<String, InvalidBrokerData> {
         let mut batches = FetchedBatches::new(0, Bytes::copy_from_slice(bytes), Default::default())?;
         let mut parts = Vec::new();
         while batches.next_batch(100)? {
@@ -203,7 +204,7 @@ mod tests {
             (wrapped(wrapped(valid)), "compressed too"),
             (wrapped(message(1, 0, 0, &[b'a'; 100])), "`max_line`"),
         ] {
-            let problem = read(&bytes).unwrap_err();
+            let problem = read(&bytes).unwrap_err().0;
             assert!(problem.contains(expected), "{problem}");
         }
     }

@@ -34,6 +34,7 @@ use super::{
 };
 use crate::{
     broker::{BrokerOpening, failed},
+    broker_data::InvalidBrokerData,
     broker_rules::kafka::{TopicRules, TopicState},
     registry::SchemaLoader,
 };
@@ -355,7 +356,7 @@ fn poll_record(
     }
 }
 
-fn unreadable(problem: String) -> Reason {
+fn unreadable(problem: InvalidBrokerData) -> Reason {
     failed(format!("{problem}; to skip the batch, use `tenure flow seek`"))
 }
 

@@ -15,6 +15,8 @@ use kafka_protocol::{
     },
 };
 
+use crate::broker_data::InvalidBrokerData;
+
 /// Maximum number of elements in an array.
 const MAX_ELEMENTS: usize = 65_536;
 /// Maximum number of bytes that become numbers and arrays. Strings and record batches do not count, because they are
@@ -25,15 +27,19 @@ const MAX_STRUCTURE_BYTES: usize = 2 * 1024 * 1024;
 ///
 /// # Errors
 /// Describes a response that is invalid, too large or for another request.
-pub fn decode<R: Decodable + HeaderVersion>(bytes: Bytes, version: i16, correlation_id: i32) -> Result<R, String> {
+pub fn decode<R: Decodable + HeaderVersion>(
+    bytes: Bytes,
+    version: i16,
+    correlation_id: i32,
+) -> Result<R, InvalidBrokerData> {
     let mut input = LimitedInput { bytes, allowance: MAX_STRUCTURE_BYTES };
     match ResponseHeader::decode(&mut input, R::header_version(version)) {
         Ok(header) if header.correlation_id == correlation_id => {}
-        Ok(_) | Err(_) => return Err("it does not belong to the request".into()),
+        Ok(_) | Err(_) => return Err(InvalidBrokerData("it does not belong to the request".into())),
     }
     R::decode(&mut input, version).map_err(|error| match input.allowance < MAX_ELEMENTS {
-        true => format!("it has more than {MAX_STRUCTURE_BYTES} bytes besides the messages"),
-        false => error.to_string().trim_end().to_owned(),
+        true => InvalidBrokerData(format!("it has more than {MAX_STRUCTURE_BYTES} bytes besides the messages")),
+        false => InvalidBrokerData(error.to_string().trim_end().to_owned()),
     })
 }
 
@@ -79,7 +85,7 @@ mod tests {
     use super::*;
 
     /// Decodes a response to Fetch version 4 that has one topic, and claims `count` partitions.
-    fn fetch(count: usize, partitions: &[u8]) -> Result<FetchResponse, String> {
+    fn fetch(count: usize, partitions: &[u8]) -> Result<FetchResponse, InvalidBrokerData> {
         let start = b"\0\0\0\x07\0\0\0\0\0\0\0\x01\0\x01t";
         decode([&start[..], &(count as u32).to_be_bytes(), partitions].concat().into(), 4, 7)
     }
@@ -98,19 +104,19 @@ mod tests {
 
     #[test]
     fn an_array_with_too_many_elements_is_refused_before_it_is_read() {
-        let problem = fetch(MAX_ELEMENTS + 1, &partition(0, 0).repeat(MAX_ELEMENTS + 1)).unwrap_err();
+        let problem = fetch(MAX_ELEMENTS + 1, &partition(0, 0).repeat(MAX_ELEMENTS + 1)).unwrap_err().0;
         assert!(problem.contains("Array length (65537)"), "{problem}");
     }
 
     #[test]
     fn many_arrays_of_a_permitted_size_are_refused_together() {
-        let problem = fetch(20, &partition(10_000, 0).repeat(20)).unwrap_err();
+        let problem = fetch(20, &partition(10_000, 0).repeat(20)).unwrap_err().0;
         assert_eq!(problem, "it has more than 2097152 bytes besides the messages");
     }
 
     #[test]
     fn a_response_to_another_request_is_refused() {
-        let problem = decode::<FetchResponse>(Bytes::from_static(&[0; 12]), 4, 7).unwrap_err();
+        let problem = decode::<FetchResponse>(Bytes::from_static(&[0; 12]), 4, 7).unwrap_err().0;
         assert_eq!(problem, "it does not belong to the request");
     }
 }

@@ -10,6 +10,8 @@ use rumqttc::{
 use tenure_codec::decoder::{BrokerFacts, HeaderVisitor, MessageMetadata};
 use tenure_document::flow::spec::{BrokerStart, MqttQos, MqttVersion};
 
+use crate::broker_data::InvalidBrokerData;
+
 /// The number of unacknowledged messages that a version 5 broker may send. Several batches fit, so that reading and
 /// committing overlap.
 const RECEIVE_MAXIMUM: u16 = 16_384;
@@ -24,6 +26,11 @@ const WRONG_CLIENT_ID: &str = "the client ID is not allowed; set `client_id`";
 const WRONG_VERSION: &str = "the broker does not support this version of MQTT; set `version` to the other one";
 const ONLY_QOS_0: &str = "it grants only QoS 0, with which messages would be lost; to accept that, set `qos: 0`";
 
+/// Why the broker has not granted the subscription to a topic filter.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct SubscriptionRefusal(String);
+
 /// A packet from the broker.
 #[derive(Debug, PartialEq)]
 pub enum MqttPacket {
@@ -37,7 +44,7 @@ pub enum MqttPacket {
     /// The broker has refused the connection, for this reason.
     Refused(String),
     /// The ID of a `SUBSCRIBE` packet, and the result for each of its topic filters.
-    Subscribed(u16, Vec<Result<(), String>>),
+    Subscribed(u16, Vec<Result<(), SubscriptionRefusal>>),
     /// The response to the removal of topic filters.
     Unsubscribed,
     /// A published message.
@@ -167,7 +174,7 @@ impl MqttCodec {
     ///
     /// # Errors
     /// Describes an invalid or unexpected packet. The connection must then be closed.
-    pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<MqttPacket>, String> {
+    pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<MqttPacket>, InvalidBrokerData> {
         let skipped = self.skipping.min(input.len());
         input.advance(skipped);
         self.skipping -= skipped;
@@ -176,14 +183,14 @@ impl MqttCodec {
             Ok(_) => 0,
             Err(mqttbytes::Error::PayloadSizeLimitExceeded(remaining)) => remaining,
             Err(mqttbytes::Error::InsufficientBytes(_)) => return Ok(None),
-            Err(error) => return Err(text(error)),
+            Err(error) => return Err(invalid(error)),
         };
         let length_bytes = 1 + input[1..].iter().take_while(|byte| **byte >= 0x80).count();
         let header = mqttbytes::FixedHeader::new(input[0], length_bytes, remaining);
         let header_5 = v5::FixedHeader::new(input[0], length_bytes, remaining);
-        let (kind, length) = (header.packet_type().map_err(text)?, header.frame_length());
+        let (kind, length) = (header.packet_type().map_err(invalid)?, header.frame_length());
         if kind != PacketType::Publish && length > MAX_HEAD_BYTES {
-            return Err(format!("a {kind:?} packet has {length} bytes"));
+            return Err(InvalidBrokerData(format!("a {kind:?} packet has {length} bytes")));
         }
         let kept = length.min(self.limit + MAX_HEAD_BYTES);
         if input.len() < kept {
@@ -193,29 +200,29 @@ impl MqttCodec {
         let frame = input.split_to(kept).freeze();
         Ok(Some(match (kind, self.version) {
             (PacketType::Publish, MqttVersion::V5) => {
-                let it = v5::Publish::read(header_5, frame).map_err(text)?;
+                let it = v5::Publish::read(header_5, frame).map_err(invalid)?;
                 let topic = String::from_utf8_lossy(&it.topic).into_owned();
                 let properties = it.properties.map(|all| all.user_properties).unwrap_or_default();
                 self.message(topic, it.payload, packet_id(it.qos as u8, it.pkid)?, it.retain, properties)
             }
             (PacketType::Publish, MqttVersion::V311) => {
-                let it = v4::Publish::read(header, frame).map_err(text)?;
+                let it = v4::Publish::read(header, frame).map_err(invalid)?;
                 self.message(it.topic, it.payload, packet_id(it.qos as u8, it.pkid)?, it.retain, Vec::new())
             }
             (PacketType::ConnAck, MqttVersion::V5) if remaining > 2 => {
-                accepted_5(v5::ConnAck::read(header_5, frame).map_err(text)?)
+                accepted_5(v5::ConnAck::read(header_5, frame).map_err(invalid)?)
             }
             // A broker that lacks version 5 refuses it in the format of 3.1.1.
-            (PacketType::ConnAck, _) => accepted_311(&v4::ConnAck::read(header, frame).map_err(text)?),
+            (PacketType::ConnAck, _) => accepted_311(&v4::ConnAck::read(header, frame).map_err(invalid)?),
             (PacketType::SubAck, MqttVersion::V5) => {
-                let it = v5::SubAck::read(header_5, frame).map_err(text)?;
+                let it = v5::SubAck::read(header_5, frame).map_err(invalid)?;
                 MqttPacket::Subscribed(
                     it.pkid,
                     it.return_codes.into_iter().map(|code| subscribed_5(code, self.qos)).collect(),
                 )
             }
             (PacketType::SubAck, MqttVersion::V311) => {
-                let it = v4::SubAck::read(header, frame).map_err(text)?;
+                let it = v4::SubAck::read(header, frame).map_err(invalid)?;
                 MqttPacket::Subscribed(
                     it.pkid,
                     it.return_codes.into_iter().map(|code| subscribed_311(code, self.qos)).collect(),
@@ -226,9 +233,9 @@ impl MqttCodec {
             // The library cannot read this packet in its usual form, which has a reason code but no properties.
             (PacketType::Disconnect, _) => {
                 let code = frame.get(1 + length_bytes).copied().unwrap_or(0);
-                MqttPacket::Disconnected(format!("{:?}", v5::DisconnectReasonCode::try_from(code).map_err(text)?))
+                MqttPacket::Disconnected(format!("{:?}", v5::DisconnectReasonCode::try_from(code).map_err(invalid)?))
             }
-            (other, _) => return Err(format!("a subscriber does not expect a {other:?} packet")),
+            (other, _) => return Err(InvalidBrokerData(format!("a subscriber does not expect a {other:?} packet"))),
         }))
     }
 
@@ -254,11 +261,17 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-fn packet_id(qos: u8, id: u16) -> Result<Option<u16>, String> {
+fn invalid(error: impl ToString) -> InvalidBrokerData {
+    InvalidBrokerData(error.to_string())
+}
+
+fn packet_id(qos: u8, id: u16) -> Result<Option<u16>, InvalidBrokerData> {
     match qos {
         0 => Ok(None),
         1 => Ok(Some(id)),
-        _ => Err("a message has QoS 2, so another program has created this session; set another `client_id`".into()),
+        _ => Err(InvalidBrokerData(
+            "a message has QoS 2, so another program has created this session; set another `client_id`".into(),
+        )),
     }
 }
 
@@ -290,21 +303,23 @@ fn accepted_311(response: &v4::ConnAck) -> MqttPacket {
     MqttPacket::Refused(why.into())
 }
 
-fn subscribed_5(code: v5::SubscribeReasonCode, wanted: MqttQos) -> Result<(), String> {
+fn subscribed_5(code: v5::SubscribeReasonCode, wanted: MqttQos) -> Result<(), SubscriptionRefusal> {
     match code {
-        v5::SubscribeReasonCode::Success(QoS::AtMostOnce) if wanted == MqttQos::AtLeastOnce => Err(ONLY_QOS_0.into()),
+        v5::SubscribeReasonCode::Success(QoS::AtMostOnce) if wanted == MqttQos::AtLeastOnce => {
+            Err(SubscriptionRefusal(ONLY_QOS_0.into()))
+        }
         v5::SubscribeReasonCode::Success(_) => Ok(()),
-        other => Err(format!("{other:?}")),
+        other => Err(SubscriptionRefusal(format!("{other:?}"))),
     }
 }
 
-fn subscribed_311(code: v4::SubscribeReasonCode, wanted: MqttQos) -> Result<(), String> {
+fn subscribed_311(code: v4::SubscribeReasonCode, wanted: MqttQos) -> Result<(), SubscriptionRefusal> {
     match code {
         v4::SubscribeReasonCode::Success(mqttbytes::QoS::AtMostOnce) if wanted == MqttQos::AtLeastOnce => {
-            Err(ONLY_QOS_0.into())
+            Err(SubscriptionRefusal(ONLY_QOS_0.into()))
         }
         v4::SubscribeReasonCode::Success(_) => Ok(()),
-        v4::SubscribeReasonCode::Failure => Err("check that the user may subscribe to it".into()),
+        v4::SubscribeReasonCode::Failure => Err(SubscriptionRefusal("check that the user may subscribe to it".into())),
     }
 }
 

@@ -104,7 +104,11 @@ impl MqttReader {
         Ok(None)
     }
 
-    fn confirm_subscribe(&mut self, id: u16, results: Vec<Result<(), String>>) -> Result<(), Reason> {
+    fn confirm_subscribe(
+        &mut self,
+        id: u16,
+        results: Vec<Result<(), packets::SubscriptionRefusal>>,
+    ) -> Result<(), Reason> {
         let sent = packets::divide(self.subscription.filters()).find(|(sent_id, _)| *sent_id == id);
         let Some((_, filters)) = sent.filter(|_| self.subscribing.contains(&id)) else {
             return Err(self.unexpected("confirmed a subscription that the flow has not requested"));

@@ -13,6 +13,8 @@ use watermelon_proto::{
     proto::{ServerOp, decode_frame},
 };
 
+use crate::broker_data::InvalidBrokerData;
+
 /// Maximum length of a control line, and the room for a message's headers, in bytes.
 const MAX_LINE_BYTES: usize = 64 * 1024;
 
@@ -151,19 +153,25 @@ impl NatsDecoder {
     ///
     /// # Errors
     /// Describes an invalid frame. The connection must then be closed.
-    pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<NatsFrame>, String> {
+    pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<NatsFrame>, InvalidBrokerData> {
         let skipped = self.skipping.min(input.len());
         input.advance(skipped);
         self.skipping -= skipped;
         let Some(end) = memchr::memchr(b'\n', &input[..input.len().min(MAX_LINE_BYTES)]) else {
-            return if input.len() < MAX_LINE_BYTES { Ok(None) } else { Err("a line is too long".into()) };
+            return if input.len() < MAX_LINE_BYTES {
+                Ok(None)
+            } else {
+                Err(InvalidBrokerData("a line is too long".into()))
+            };
         };
         if input.starts_with(b"MSG ") || input.starts_with(b"HMSG ") {
             return self.message(input, end + 1).map(|message| message.map(NatsFrame::Message));
         }
         let line = input.split_to(end + 1).freeze();
         if let Some(json) = line.strip_prefix(b"INFO ") {
-            return serde_json::from_slice(json).map(|info| Some(NatsFrame::Info(info))).map_err(|_| sample(&line));
+            return serde_json::from_slice(json)
+                .map(|info| Some(NatsFrame::Info(info)))
+                .map_err(|_| InvalidBrokerData(sample(&line)));
         }
         Ok(Some(match decode_frame(&mut line.clone()) {
             Ok(ServerOp::Ping) => NatsFrame::Ping,
@@ -171,13 +179,15 @@ impl NatsDecoder {
             Ok(ServerOp::Success) => NatsFrame::Confirmation,
             // The library's error omits the subject of a permissions violation.
             Ok(ServerOp::Error { error }) => NatsFrame::Error(error, sample(line["-ERR".len()..].trim_ascii())),
-            Ok(ServerOp::Info { .. } | ServerOp::Message { .. }) | Err(_) => return Err(sample(&line)),
+            Ok(ServerOp::Info { .. } | ServerOp::Message { .. }) | Err(_) => {
+                return Err(InvalidBrokerData(sample(&line)));
+            }
         }))
     }
 
-    fn message(&mut self, input: &mut BytesMut, line_bytes: usize) -> Result<Option<NatsMessage>, String> {
+    fn message(&mut self, input: &mut BytesMut, line_bytes: usize) -> Result<Option<NatsMessage>, InvalidBrokerData> {
         let line = String::from_utf8_lossy(&input[..line_bytes]);
-        let invalid = || sample(line.as_bytes());
+        let invalid = || InvalidBrokerData(sample(line.as_bytes()));
         let (head, total) = last_number(&line).ok_or_else(invalid)?;
         let (head, header_bytes) = head.strip_prefix('H').map_or(Some((head, 0)), last_number).ok_or_else(invalid)?;
         let length = total.checked_sub(header_bytes).ok_or_else(invalid)?;

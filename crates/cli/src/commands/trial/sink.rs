@@ -44,7 +44,7 @@ pub(super) fn record_batch(recorder: &Recorder, batch: &Batch) -> u64 {
         let checked = match &recorder.routes {
             Some(routes) => routes.check(row).map_err(|error| (routes.routing.readable(row), error)),
             None => built::check_row(&recorder.spec.sink, row)
-                .map_err(|error| (readable(&recorder.columns, row.iter()), error)),
+                .map_err(|error| (readable(&recorder.columns, row.iter()), error.0)),
         };
         match checked {
             Ok(()) => {

@@ -168,7 +168,7 @@ async fn port_of_reader(schema: &Schema<'_>) -> Option<i64> {
     let mut port = None;
     let take = |row: MySqlRow| {
         port = row.integer(0);
-        Ok(())
+        Ok::<_, String>(())
     };
     reader.each("SELECT @@port", take).await.unwrap();
     port
