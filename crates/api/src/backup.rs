@@ -46,7 +46,7 @@ pub(crate) async fn import(State(app): State<Shared>, body: Body) -> Result<Json
         Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_export", format!("cannot read the export: {why}"))
     };
     let Versioned { export } = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
-    export.check().map_err(invalid)?;
+    export.check().map_err(|error| invalid(error.to_string()))?;
     let request: ImportRequest = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
     let may_write = !request.check_only;
     let problem = |error: BackendError| match error {

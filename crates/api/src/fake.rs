@@ -18,7 +18,8 @@ use tenure_document::{
 };
 use tenure_node::{
     backend::{
-        ApplyEffect, ApplyOutcome, Backend, BackendError, Caller, ClusterStatus, FlowChange, IfMatch, PlanPreview, Raft,
+        ApplyEffect, ApplyOutcome, Backend, BackendError, Caller, ClusterStatus, FlowChange, IfMatch, NotReady,
+        PlanPreview, Raft,
     },
     read_model::ReadModel,
 };
@@ -255,8 +256,8 @@ impl Backend for FakeBackend {
         Box::pin(async move { Ok(PlanPreview { revision, ..PlanPreview::default() }) })
     }
 
-    fn ready(&self) -> Result<(), String> {
-        if self.behaviour().down { Err("no session".into()) } else { Ok(()) }
+    fn ready(&self) -> Result<(), NotReady> {
+        if self.behaviour().down { Err(NotReady("no session".into())) } else { Ok(()) }
     }
 
     fn registry(&self) -> &Registry {

@@ -16,7 +16,7 @@ use reqwest::Response;
 use tenure_control::store_entry::Node;
 use tenure_document::{id::NodeName, token::Holder};
 use tenure_identity::http::{NeighbourClients, root_cause};
-use tenure_node::parcels::{ParcelOutcome, ParcelReceiver, ParcelTransport};
+use tenure_node::parcels::{AnnounceError, ParcelOutcome, ParcelReceiver, ParcelTransport};
 
 use crate::{
     internal_paths::{COMMITS_PATH, PARCELS_PATH},
@@ -85,13 +85,21 @@ impl ParcelTransport for ParcelClient {
         Box::pin(async move { post(&neighbours, &api, to, parcel.into()).await })
     }
 
-    fn announce(&self, _: &NodeName, node: &Node, request: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn announce(
+        &self,
+        _: &NodeName,
+        node: &Node,
+        request: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, AnnounceError>> {
         let (neighbours, api) = (Arc::clone(&self.0), node.api.clone());
         Box::pin(async move {
-            let response = send(&neighbours, &api, COMMITS_PATH, request.into()).await.map_err(|(error, _)| error)?;
+            let response = send(&neighbours, &api, COMMITS_PATH, request.into()).await;
+            let response = response.map_err(|(error, _)| AnnounceError(error))?;
             match response.status() {
-                StatusCode::OK => response.bytes().await.map(Vec::from).map_err(|error| root_cause(&error)),
-                status => Err(format!("unexpected response with status {status}")),
+                StatusCode::OK => {
+                    response.bytes().await.map(Vec::from).map_err(|error| AnnounceError(root_cause(&error)))
+                }
+                status => Err(AnnounceError(format!("unexpected response with status {status}"))),
             }
         })
     }

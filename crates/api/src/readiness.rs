@@ -13,6 +13,7 @@ use tenure_control::{
     fitness::{Failure, SelfCheck},
 };
 use tenure_document::text::printable;
+use tenure_node::backend::NotReady;
 use tokio::sync::watch;
 use utoipa::IntoParams;
 
@@ -48,15 +49,15 @@ impl ReadyQuery {
 
     /// Fails if the server cannot read a record. With `once`, a record that no node can read is ignored, because the
     /// platform would otherwise replace all servers again and again.
-    pub(crate) fn check_records(&self, records: &ClusterState) -> Result<(), String> {
+    pub(crate) fn check_records(&self, records: &ClusterState) -> Result<(), NotReady> {
         let record = records.unreadable.iter().find(|record| !self.once || record.stops_deployment(records));
-        record.map_or(Ok(()), |record| Err(format!("this node {record}")))
+        record.map_or(Ok(()), |record| Err(NotReady(format!("this node {record}"))))
     }
 }
 
 impl NodeHealth {
     /// Decides whether the node is ready, from its self-checks and its cluster membership.
-    pub(crate) fn check_ready(&self, in_cluster: Result<(), String>, query: &ReadyQuery) -> Result<(), Problem> {
+    pub(crate) fn check_ready(&self, in_cluster: Result<(), NotReady>, query: &ReadyQuery) -> Result<(), Problem> {
         self.requests.check_ready()?;
         let self_check = self.self_check.borrow().clone().unwrap_or_default();
         if let Some(failure) = self_check.own_fault() {
@@ -69,7 +70,7 @@ impl NodeHealth {
             )
         });
         let unreadable = self_check.unreadable_order.as_ref().map(|order| format!("this node {order}"));
-        match in_cluster.err().or(unreadable).or(undecided) {
+        match in_cluster.err().map(|it| it.0).or(unreadable).or(undecided) {
             None => self.has_been_ready.store(true, Ordering::Relaxed),
             Some(_) if query.once && self.has_been_ready.load(Ordering::Relaxed) => (),
             Some(why) => return Err(not_ready(&why)),

@@ -25,7 +25,10 @@ use tenure_identity::{
     access::Access,
     http::{NeighbourClients, root_cause},
 };
-use tenure_node::{backend::MAX_BODY_BYTES, read_model::ReadModel};
+use tenure_node::{
+    backend::{MAX_BODY_BYTES, NotReady},
+    read_model::ReadModel,
+};
 
 use crate::{
     ApiSettings, access,
@@ -57,7 +60,7 @@ pub struct Relay {
 pub type OwnFlows = Arc<dyn Fn(FlowId) -> BoxFuture<'static, Option<(Moment, ReadModel)>> + Send + Sync>;
 
 /// A function that succeeds if the node is ready, and otherwise returns the reason.
-pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+pub type Readiness = Arc<dyn Fn() -> Result<(), NotReady> + Send + Sync>;
 
 /// Maximum time for a server to respond to a liveness check before it is skipped.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);

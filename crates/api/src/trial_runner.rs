@@ -23,8 +23,13 @@ pub struct TrialLimits {
     pub timeout: Duration,
 }
 
-/// Runs a flow without its sink. Returns the report of `tenure try`, or the reason why the flow cannot be tried.
-pub type TryFlow = Box<dyn Fn(Spec, TrialLimits) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
+/// Why a flow cannot be tried. A flow that fails during its trial has a report instead.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct TrialError(pub String);
+
+/// Runs a flow without its sink. Returns the report of `tenure try`.
+pub type TryFlow = Box<dyn Fn(Spec, TrialLimits) -> BoxFuture<'static, Result<Value, TrialError>> + Send + Sync>;
 
 /// This node's means of trying flows. Clones share the same state.
 #[derive(Clone, Default)]

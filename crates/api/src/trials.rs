@@ -16,9 +16,8 @@ use crate::{
     app::Shared,
     catalogs::catalog_name,
     problem::{Problem, ProblemView},
-    request,
-    request::Path,
-    trial_runner::{MAX_CONCURRENT_TRIALS, TrialLimits},
+    request::{self, Path},
+    trial_runner::{MAX_CONCURRENT_TRIALS, TrialError, TrialLimits},
     views::RowTrialView,
 };
 
@@ -80,7 +79,9 @@ pub(crate) async fn try_row(
         let report = if flow.source.capabilities().is_pushed {
             Ok(json!({ "flow": id, "error": null, "warnings": ["an ingest source has no upstream to connect to"] }))
         } else if flow.source.readers == Some(Readers::One) && !force {
-            Err("it has `readers: one`, so a trial could disconnect a running flow; try it with `force`".to_owned())
+            Err(TrialError(
+                "it has `readers: one`, so a trial could disconnect a running flow; try it with `force`".to_owned(),
+            ))
         } else {
             try_flow(flow, limits).await
         };

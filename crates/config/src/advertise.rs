@@ -7,6 +7,7 @@ use reqwest::Url;
 use tenure_director_rules::{Ad, Prefix, ServiceRole};
 use tenure_document::{base_url::BaseUrl, flow::spec::Span, id::ServiceName};
 use tenure_identity::access::cluster_of;
+use tenure_system::error::InvalidSetting;
 
 use crate::{DEFAULT_DIRECTOR_ADDRESS, LogFormat, values::log_filter};
 
@@ -77,23 +78,23 @@ impl RawAdvertise {
     ///
     /// # Errors
     /// Returns the first problem, with the name of its setting.
-    pub fn check(self, mut directors: Vec<String>, token: Option<String>) -> Result<AdvertiseConfig, String> {
+    pub fn check(self, mut directors: Vec<String>, token: Option<String>) -> Result<AdvertiseConfig, InvalidSetting> {
         directors.extend(directors.is_empty().then(|| format!("http://{DEFAULT_DIRECTOR_ADDRESS}")));
         let directors: Result<_, _> = directors.iter().map(|url| BaseUrl::new(url)).collect();
         let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
         if token.as_deref().is_some_and(|token| cluster_of(token).is_none()) {
-            return Err(
-                "TENURE_TOKEN does not contain a token; create one with `tenure token NAME --serves PATH`".into()
-            );
+            return Err(InvalidSetting(
+                "TENURE_TOKEN does not contain a token; create one with `tenure token NAME --serves PATH`".into(),
+            ));
         }
         for (flag, span) in [("--health-interval", self.health_interval), ("--health-timeout", self.health_timeout)] {
             if !HEALTH_SPAN_RANGE.contains(&span.0) {
                 let (least, most) = (Span(*HEALTH_SPAN_RANGE.start()), Span(*HEALTH_SPAN_RANGE.end()));
-                return Err(format!("{flag}: {span} is not between {least} and {most}"));
+                return Err(InvalidSetting(format!("{flag}: {span} is not between {least} and {most}")));
             }
         }
         let health = ServiceCheck {
-            probe: probe(&self.url, self.health.as_deref())?,
+            probe: probe(&self.url, self.health.as_deref()).map_err(InvalidSetting)?,
             interval: self.health_interval.0,
             timeout: self.health_timeout.0,
             failures: self.health_failures,
@@ -104,17 +105,19 @@ impl RawAdvertise {
             require_token: self.require_token,
             ..Ad::new(self.url, self.serves.into_iter().collect())
         };
-        ad.check().map_err(|error| error.to_string())?;
+        ad.check().map_err(|error| InvalidSetting(error.to_string()))?;
         if ad.is_unhealthy() {
-            return Err("--ttl: a service is never offered with a ttl of 0s; use at least 10s".to_owned());
+            return Err(InvalidSetting(
+                "--ttl: a service is never offered with a ttl of 0s; use at least 10s".to_owned(),
+            ));
         }
         Ok(AdvertiseConfig {
             name: self.service,
             ad,
-            directors: directors.map_err(|why| format!("--directors: {why}"))?,
+            directors: directors.map_err(|why| InvalidSetting(format!("--directors: {why}")))?,
             token,
             health,
-            log: log_filter(self.log)?,
+            log: log_filter(self.log).map_err(InvalidSetting)?,
             log_format: self.log_format.unwrap_or_default(),
         })
     }

@@ -13,8 +13,7 @@ use crate::Config;
 pub fn load(config: &Config, world: &dyn World) -> Result<Option<Arc<Identity>>, StartError> {
     let Some(secret) = &config.secret else { return Ok(None) };
     let own = config.certificates.clone();
-    let identity =
-        Identity::new(config.name.as_str(), config.names(), secret, own, config.insecure).map_err(StartError)?;
+    let identity = Identity::new(config.name.as_str(), config.names(), secret, own, config.insecure)?;
     if matches!(secret, SecretSource::File(_)) || config.certificates.is_some() {
         world.spawn(Box::pin(Arc::clone(&identity).follow(secret.clone())));
     }

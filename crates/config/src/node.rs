@@ -15,10 +15,10 @@ use tenure_flow_rules::{
 };
 use tenure_identity::{
     certificates::CertificateFiles,
-    secret::{SecretSource, Secrets, VARIABLE},
+    secret::{ClusterSecretError, SecretSource, Secrets, VARIABLE},
 };
 use tenure_node::metric_labels::MetricLabels;
-use tenure_system::{access::FlowAccess, disk::Disk};
+use tenure_system::{access::FlowAccess, disk::Disk, error::StartError};
 
 use crate::{
     dps::{DpsConfig, RawDps},
@@ -328,7 +328,7 @@ impl RawConfig {
         let directors =
             or_record_problem(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut problems);
         let metric_labels = MetricLabels::new(self.metric_labels.as_deref().unwrap_or(&[]), self.metric_label_limit);
-        let metric_labels = or_record_problem(metric_labels, None, &mut problems);
+        let metric_labels = or_record_problem(metric_labels.map_err(|error| error.0), None, &mut problems);
         let swap_interval = self.trade_every.map_or(Settings::default().swap_interval, |span| span.0);
         if swap_interval < Duration::from_secs(2) {
             problems.push(
@@ -435,10 +435,10 @@ impl Config {
     ///
     /// # Errors
     /// Fails if the advertised host is not valid in a URL.
-    pub fn url(&self, bound: SocketAddr) -> Result<BaseUrl, String> {
+    pub fn url(&self, bound: SocketAddr) -> Result<BaseUrl, StartError> {
         let scheme = if self.is_protected() { "https" } else { "http" };
         BaseUrl::new(&format!("{scheme}://{}", self.advertised_address(bound)))
-            .map_err(|why| format!("advertise: {why}"))
+            .map_err(|why| StartError(format!("advertise: {why}")))
     }
 
     /// Whether the API is reachable only from this machine.
@@ -458,7 +458,7 @@ fn or_record_problem<T>(value: Result<T, String>, fallback: T, problems: &mut Ve
 
 /// Returns the source of the cluster's secret, after checking that the secret is valid.
 pub(crate) fn secret(
-    given: Option<Result<Secrets, String>>,
+    given: Option<Result<Secrets, ClusterSecretError>>,
     file: Option<&Path>,
     problems: &mut Vec<String>,
 ) -> Option<SecretSource> {

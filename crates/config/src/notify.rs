@@ -6,7 +6,7 @@ use reqwest::Url;
 use serde::Deserialize;
 use tenure_document::flow::spec::{Secret, Span, Text};
 use tenure_identity::access::is_name;
-use tenure_system::secret;
+use tenure_system::{error::InvalidSetting, secret};
 
 const DEFAULT_AFTER: Span = Span(Duration::from_secs(60));
 const AFTER_RANGE: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(24 * 3600);
@@ -34,14 +34,14 @@ impl NotifySettings {
     ///
     /// # Errors
     /// The message never contains the URL, because a webhook's URL is its password.
-    pub fn url(&self) -> Result<Url, String> {
+    pub fn url(&self) -> Result<Url, InvalidSetting> {
         let secret = match &self.url {
             Text::Plain(text) | Text::Literal { text } => &Secret::Value(text.clone()),
             Text::Secret(secret) => secret,
         };
-        let url = Url::parse(&secret::resolve(secret).map_err(|reason| reason.detail)?).ok();
+        let url = Url::parse(&secret::resolve(secret).map_err(|reason| InvalidSetting(reason.detail))?).ok();
         url.filter(|url| matches!(url.scheme(), "http" | "https"))
-            .ok_or_else(|| "it is not an http or https URL".to_owned())
+            .ok_or_else(|| InvalidSetting("it is not an http or https URL".to_owned()))
     }
 }
 

@@ -6,7 +6,7 @@ use clap::Args;
 use serde::{Deserialize, Deserializer};
 use tenure_document::flow::spec::Span;
 use tenure_flow_rules::upstream::Limit;
-use tenure_identity::secret::{Secrets, VARIABLE};
+use tenure_identity::secret::{ClusterSecretError, Secrets, VARIABLE};
 use tenure_system::{access::FlowAccess, bounded, encoding, secret};
 
 use crate::{ByteSize, LogFormat, RawDps, Role, file};
@@ -114,7 +114,7 @@ pub struct RawConfig {
     /// The cluster's secret from the `TENURE_SECRET` environment variable, or the error from parsing it.
     #[arg(skip)]
     #[serde(skip)]
-    pub secret: Option<Result<Secrets, String>>,
+    pub secret: Option<Result<Secrets, ClusterSecretError>>,
     /// The TLS certificate (PEM) that the API presents, for example one that browsers trust [default: a certificate
     /// derived from the cluster's secret].
     #[arg(long, env = "TENURE_TLS_CERT", value_name = "FILE")]
@@ -247,7 +247,7 @@ impl RawConfig {
         self.secret = match std::env::var(VARIABLE) {
             Ok(text) if text.trim().is_empty() => None,
             Ok(text) => Some(Secrets::parse(&text)),
-            Err(VarError::NotUnicode(_)) => Some(Err("the value is not UTF-8 text".to_owned())),
+            Err(VarError::NotUnicode(_)) => Some(Err(ClusterSecretError::NotUtf8)),
             Err(VarError::NotPresent) => None,
         };
         self

@@ -127,7 +127,7 @@ fn a_non_loopback_address_is_allowed_with_a_strong_cluster_secret() {
     let config = given("0123456789abcdef0123456789abcdef\n").check().unwrap();
     assert_eq!(config.secret, Some(SecretSource::File(file.clone())));
     assert!(given("hunter2").check().unwrap_err()[0].starts_with("secret-file: "));
-    let twice = RawConfig { secret: Some(Err("it is empty".to_owned())), ..given("") };
+    let twice = RawConfig { secret: Some(tenure_identity::secret::Secrets::parse("")), ..given("") };
     assert!(twice.check().unwrap_err()[0].contains("use only one of them"));
 }
 

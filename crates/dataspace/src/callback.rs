@@ -114,7 +114,8 @@ impl NotificationSender {
 
     fn configured<'a>(&'a self, base: &'a BaseUrl) -> Result<Recipient<'a>, String> {
         let (client, outgoing) = (&self.for_settings, self.planes.config.outgoing.as_ref());
-        let header = outgoing.and_then(|it| it.header.as_ref()).map(FixedHeader::resolve).transpose()?;
+        let header = outgoing.and_then(|it| it.header.as_ref()).map(FixedHeader::resolve).transpose();
+        let header = header.map_err(|error| error.0)?;
         let mut recipient = Recipient { base, client, header, login: None };
         if let Some(oauth2) = outgoing.and_then(|it| it.oauth2.as_ref()) {
             let secret = secret::resolve(&oauth2.client_secret).map_err(|reason| reason.detail)?;
@@ -136,7 +137,8 @@ impl NotificationSender {
             }
             return Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, login: None });
         };
-        let secret = self.planes.backend.open_secret(oauth2.client_secret.clone()).await?;
+        let secret = self.planes.backend.open_secret(oauth2.client_secret.clone()).await;
+        let secret = secret.map_err(|error| error.to_string())?;
         let credentials = ClientCredentials::in_body(oauth2.token_url.clone(), oauth2.client_id.clone(), secret, None);
         let login = Some(self.for_messages.token_request(credentials));
         Ok(Recipient { base: &record.endpoint, client: &self.for_messages, header: None, login })

@@ -40,7 +40,7 @@ use axum::{Router, middleware};
 use tenure_api::{ApiSettings, data_routes, gateway_usage::UsageSender, guard};
 use tenure_config::DpsConfig;
 use tenure_node::backend::TransferBackend;
-use tenure_system::access::FlowAccess;
+use tenure_system::{access::FlowAccess, error::StartError};
 use tokio::net::TcpListener;
 
 pub use self::control_planes::ControlPlanes;
@@ -57,14 +57,14 @@ impl DataPlanePorts {
     ///
     /// # Errors
     /// Returns a message that names the address that could not be bound, or the secret that could not be read.
-    pub async fn bind(config: &DpsConfig) -> Result<DataPlanePorts, String> {
+    pub async fn bind(config: &DpsConfig) -> Result<DataPlanePorts, StartError> {
         config.check_secrets()?;
-        OwnKey::load(&config.tokens).await?;
+        OwnKey::load(&config.tokens).await.map_err(StartError)?;
         let bind = async |setting: &str, address: Option<SocketAddr>| match address {
             Some(address) => TcpListener::bind(address)
                 .await
                 .map(Some)
-                .map_err(|error| format!("{setting}: cannot listen on {address}: {error}")),
+                .map_err(|error| StartError(format!("{setting}: cannot listen on {address}: {error}"))),
             None => Ok(None),
         };
         Ok(DataPlanePorts {

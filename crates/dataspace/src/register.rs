@@ -194,7 +194,7 @@ impl Registrar<'_> {
     async fn send(&self, method: Method, body: Option<&Value>) -> Result<(StatusCode, Vec<u8>), String> {
         let mut request = Request::builder().method(method).uri(self.settings.url.as_str());
         if let Some(header) = &self.settings.header {
-            let (name, value) = header.resolve()?;
+            let (name, value) = header.resolve().map_err(|error| error.0)?;
             request = request.header(name, value);
         }
         let (status, body) = self.client.exchange(with_json(request, body)?, RESPONSE_TIMEOUT, MAX_LIST_BYTES).await?;

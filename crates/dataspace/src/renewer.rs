@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tenure_config::{DpsConfig, TokenSettings};
 use tenure_control::transfer::{
     gateway::Participants,
-    renewal::{RefreshRequest, RenewedToken, TokenSecrets},
+    renewal::{RefreshRequest, RenewalError, RenewedToken, TokenSecrets},
 };
 use tenure_document::flow::spec::Secret;
 use tenure_net::oauth2::issued_token;
@@ -38,11 +38,11 @@ const KNOWN_ERRORS: [(&str, &str); 6] = [
 /// Returns a function that sends one request for a new token. The endpoint must be public, or allowed by `dps.reach`.
 pub fn sender(
     config: &DpsConfig,
-) -> impl Fn(RefreshRequest) -> BoxFuture<'static, Result<RenewedToken, String>> + Send + Sync + use<> {
+) -> impl Fn(RefreshRequest) -> BoxFuture<'static, Result<RenewedToken, RenewalError>> + Send + Sync + use<> {
     let renewer = Arc::new(Renewer { client: BoundedClient::for_messages(config), settings: config.tokens.clone() });
     move |request| {
         let renewer = Arc::clone(&renewer);
-        Box::pin(async move { renewer.renew(request).await })
+        Box::pin(async move { renewer.renew(request).await.map_err(RenewalError) })
     }
 }
 

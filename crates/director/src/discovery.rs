@@ -24,11 +24,22 @@ struct Listing {
     director_endpoint: Option<String>,
 }
 
+/// Why a discovery document gives no directors.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum DiscoveryError {
+    /// The request for the document at this URL has failed, with this cause.
+    #[error("cannot read {0}: {1}")]
+    Unreadable(BaseUrl, String),
+    /// The document at this URL lists no directors.
+    #[error("{0} has neither `directors` nor `director_advertise_endpoints`")]
+    NoDirectors(BaseUrl),
+}
+
 /// Resolves one configured URL to director URLs.
 ///
 /// # Errors
 /// Fails if the URL refers to a discovery document that cannot be read or lists no directors.
-pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
+pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, DiscoveryError> {
     if !url.has_path() {
         return Ok(vec![url.clone()]);
     }
@@ -36,15 +47,11 @@ pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
         let client = http::public().https_only(url.as_str().starts_with("https:")).timeout(READ_TIMEOUT).build()?;
         client.get(url.as_str()).send().await?.error_for_status()?.json().await
     };
-    let listing: Listing = read.await.map_err(|error| format!("cannot read {url}: {}", root_cause(&error)))?;
+    let listing: Listing = read.await.map_err(|error| DiscoveryError::Unreadable(url.clone(), root_cause(&error)))?;
     let ours = listing.directors.into_iter().flatten().map(|director| director.url);
     let mut all: Vec<BaseUrl> = ours.chain(listing.director_advertise_endpoints.into_iter().flatten()).collect();
     all.extend(listing.director_endpoint.filter(|_| all.is_empty()).and_then(|url| BaseUrl::new(&url).ok()));
-    if all.is_empty() {
-        Err(format!("{url} has neither `directors` nor `director_advertise_endpoints`"))
-    } else {
-        Ok(all)
-    }
+    if all.is_empty() { Err(DiscoveryError::NoDirectors(url.clone())) } else { Ok(all) }
 }
 
 /// Resolves the configured URLs periodically, and publishes the resulting list of directors each time. If a discovery

@@ -34,7 +34,7 @@ pub fn start(
     if config.directors.is_empty() {
         return Ok(());
     }
-    let plain = Ad::new(config.url(api).map_err(StartError)?, BTreeSet::new());
+    let plain = Ad::new(config.url(api)?, BTreeSet::new());
     let ad = Ad { instance: format!("{NODE_INSTANCE_PREFIX}{}", random_holder()), ttl: Span(AD_TTL), ..plain };
     let client = DirectorClient::new(config, settings.identity.clone(), AccessRole::Admin)?;
     let advertiser = Advertiser::new(client, config.directors.clone(), config.name.as_str(), ad);

@@ -46,7 +46,7 @@ pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Res
         ))
     };
     let (socket, bound) = bind(config.api).map_err(no_port)?;
-    let url = url.map_or_else(|| config.url(bound), Ok).map_err(StartError)?;
+    let url = url.map_or_else(|| config.url(bound), Ok)?;
     let identity = identify::load(&config, &TokioWorld::on(Handle::current()))?;
     let client = Arc::new(DirectorClient::new(&config, identity.clone(), AccessRole::Director)?);
 

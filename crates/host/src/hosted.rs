@@ -147,7 +147,7 @@ impl HostedNode {
             .limited(config.connection_limits.clone())
             .restricted(config.flow_access.clone());
         host.run_trial.into_iter().for_each(|run| settings.trials.connect(trials::restricted(config, &sources, run)));
-        let data_plane = DataPlanePorts::bind(&config.dps).await.map_err(StartError)?;
+        let data_plane = DataPlanePorts::bind(&config.dps).await?;
         let (front_out, front) = oneshot::channel();
         let mut api_server = JoinSet::new();
         api_server.spawn_on(tenure_api::serve(listener, when_in_a_cluster(front), settings.clone()), &host.data);

@@ -27,7 +27,7 @@ pub(crate) fn receiver(name: &str, settings: &NotifySettings) -> Result<Incident
             let failed = |detail: String| Reason::new(Code::SinkUnreachable, detail);
             let url =
                 tokio::task::spawn_blocking(move || settings.url()).await.map_err(|error| failed(error.to_string()))?;
-            let response = client.post(url.map_err(failed)?).json(&body).send().await;
+            let response = client.post(url.map_err(|error| failed(error.0))?).json(&body).send().await;
             match response.map_err(|error| failed(http::root_cause(&error.without_url())))?.status() {
                 status if status.is_success() => Ok(()),
                 status => Err(failed(format!("the response has the status {status}"))),

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tenure_api::trial_runner::{TrialLimits, TryFlow};
+use tenure_api::trial_runner::{TrialError, TrialLimits, TryFlow};
 use tenure_config::Config;
 use tenure_document::flow::Spec;
 use tenure_pipeline::source::Opener;
 use tenure_sources::opener::Sources;
 
 /// Reads a flow's source through the opener, and returns the report of `tenure try`.
-pub type RunTrial = fn(Arc<dyn Opener>, Spec, TrialLimits) -> BoxFuture<'static, Result<serde_json::Value, String>>;
+pub type RunTrial = fn(Arc<dyn Opener>, Spec, TrialLimits) -> BoxFuture<'static, Result<serde_json::Value, TrialError>>;
 
 pub(crate) fn restricted(config: &Config, sources: &Sources, run: RunTrial) -> TryFlow {
     let opener: Arc<dyn Opener> = Arc::new(sources.for_trials());
@@ -22,8 +22,8 @@ pub(crate) fn restricted(config: &Config, sources: &Sources, run: RunTrial) -> T
             let check = move || access.check_source(&document).and_then(|()| access.check_sink(&document.sink));
             tokio::task::spawn_blocking(check)
                 .await
-                .map_err(|error| error.to_string())?
-                .map_err(|reason| reason.detail)?;
+                .map_err(|error| TrialError(error.to_string()))?
+                .map_err(|reason| TrialError(reason.detail))?;
             run(opener, spec, limits).await
         })
     })

@@ -6,6 +6,7 @@ use std::{
 };
 
 use parking_lot::RwLock;
+use tenure_system::error::StartError;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -63,12 +64,13 @@ impl Identity {
         source: &SecretSource,
         own: Option<CertificateFiles>,
         open: bool,
-    ) -> Result<Arc<Identity>, String> {
+    ) -> Result<Arc<Identity>, StartError> {
         if let SecretSource::File(path) = source {
             tenure_system::secret::protect_file(path);
         }
-        let secrets = source.read().map_err(|why| format!("cannot load the cluster secret: {why}"))?;
-        let keys = DerivedKeys::of(node, &names, secrets, own.as_ref()).map_err(|error| error.to_string())?;
+        let secrets = source.read().map_err(|why| StartError(format!("cannot load the cluster secret: {why}")))?;
+        let keys =
+            DerivedKeys::of(node, &names, secrets, own.as_ref()).map_err(|error| StartError(error.to_string()))?;
         let (node, now) = (node.to_owned(), RwLock::new(Arc::new(keys)));
         Ok(Arc::new(Identity { node, names, own, open, now, reminder: ExpiryReminder::default() }))
     }
@@ -108,7 +110,8 @@ impl Identity {
             }
             warned = warning;
             sleep(RELOAD_INTERVAL).await;
-            match source.read().and_then(|secrets| self.change(secrets).map_err(|error| error.to_string())) {
+            let changed = source.read().map_err(Into::into).and_then(|secrets| self.change(secrets));
+            match changed.map_err(|error| error.to_string()) {
                 Ok(true) => info!(
                     "reloaded the cluster secret; number of accepted secrets: {}",
                     self.now().secrets.iter().count()

@@ -23,21 +23,40 @@ const REMEDY: &str = "generate one with `openssl rand -hex 32`";
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets(Vec<String>);
 
+/// Why the cluster's secret cannot be used. No message contains a secret.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ClusterSecretError {
+    /// There is only white space.
+    #[error("the secret is empty; {REMEDY}")]
+    Empty,
+    /// A secret has only this many characters.
+    #[error("a secret of {0} characters is too easy to guess, so at least {MIN_SECRET_LENGTH} are required; {REMEDY}")]
+    TooShort(usize),
+    /// The environment variable is not UTF-8.
+    #[error("the value is not UTF-8 text")]
+    NotUtf8,
+    /// The file cannot be read, or holds no valid secret.
+    #[error("{path}: {why}")]
+    File {
+        /// The file's path.
+        path: PathBuf,
+        /// A description of the problem.
+        why: String,
+    },
+}
+
 impl Secrets {
     /// Parses secrets separated by white space.
     ///
     /// # Errors
     /// Fails if there is no secret, or if one is too short.
-    pub fn parse(text: &str) -> Result<Secrets, String> {
+    pub fn parse(text: &str) -> Result<Secrets, ClusterSecretError> {
         let all: Vec<String> = text.trim_start_matches('\u{feff}').split_whitespace().map(str::to_owned).collect();
         if all.is_empty() {
-            return Err(format!("the secret is empty; {REMEDY}"));
+            return Err(ClusterSecretError::Empty);
         }
         match all.iter().find(|secret| secret.len() < MIN_SECRET_LENGTH) {
-            Some(short) => Err(format!(
-                "a secret of {} characters is too easy to guess, so at least {MIN_SECRET_LENGTH} are required; {REMEDY}",
-                short.len()
-            )),
+            Some(short) => Err(ClusterSecretError::TooShort(short.len())),
             None => Ok(Secrets(all)),
         }
     }
@@ -79,17 +98,17 @@ impl SecretSource {
     ///
     /// # Errors
     /// Fails if the file cannot be read or holds no valid secret.
-    pub fn read(&self) -> Result<Secrets, String> {
+    pub fn read(&self) -> Result<Secrets, ClusterSecretError> {
         match self {
             SecretSource::Variable(secrets) => Ok(secrets.clone()),
-            SecretSource::File(path) => file(path).map_err(|why| format!("{}: {why}", path.display())),
+            SecretSource::File(path) => file(path).map_err(|why| ClusterSecretError::File { path: path.clone(), why }),
         }
     }
 }
 
 fn file(path: &Path) -> Result<Secrets, String> {
     let bytes = bounded::read_file(path, secret::MAX_FILE_BYTES).map_err(|error| error.to_string())?;
-    Secrets::parse(&encoding::text_of(&bytes).ok_or("the file is not text")?)
+    Secrets::parse(&encoding::text_of(&bytes).ok_or("the file is not text")?).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -111,7 +130,7 @@ mod tests {
     fn a_short_secret_is_rejected_and_not_included_in_the_error() {
         for (text, why) in [(" \n", "empty"), ("hunter2", "7 characters"), (&*format!("{OLD} hunter2"), "7 characters")]
         {
-            let error = Secrets::parse(text).unwrap_err();
+            let error = Secrets::parse(text).unwrap_err().to_string();
             assert!(error.contains(why) && !error.contains("hunter2"), "{error}");
         }
         assert_eq!(format!("{:?}", Secrets::parse(OLD).unwrap()), "Secrets(1)");

@@ -104,7 +104,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Succeeds when this node has a session and a complete cluster state, and has become a Raft voter if it is meant
     /// to be one.
-    fn ready(&self) -> Result<(), String>;
+    fn ready(&self) -> Result<(), NotReady>;
 
     /// Returns the registry of this node's own metrics.
     fn registry(&self) -> &Registry;
@@ -224,7 +224,7 @@ pub trait ControlPlaneBackend: Backend {
     ) -> BoxFuture<'a, Result<Result<(), RegistryDenial>, BackendError>>;
 
     /// Decrypts a secret in a registration.
-    fn open_secret(&self, secret: Secret) -> BoxFuture<'_, Result<String, String>>;
+    fn open_secret(&self, secret: Secret) -> BoxFuture<'_, Result<String, UndecryptableSecret>>;
 }
 
 /// The result of a successful control plane request.
@@ -493,6 +493,19 @@ impl ApplyEffect {
         }
     }
 }
+
+/// Why a node is not a full member of its cluster at the moment.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NotReady(pub String);
+
+/// The secret in a registration was not sealed with a key that this node can read.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "cannot decrypt the client secret in the control plane's registration; if the cluster's keys were lost, register \
+     the control plane again"
+)]
+pub struct UndecryptableSecret;
 
 /// The reason why a backend request failed. Each variant states whether anything was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tenure_document::text::printable;
+use tenure_system::error::InvalidSetting;
 
 /// Maximum number of names in `--metric-labels`. Each name makes every series longer, and multiplies the label sets.
 const MAX_METRIC_LABELS: usize = 8;
@@ -33,32 +34,36 @@ impl MetricLabels {
     ///
     /// # Errors
     /// Returns a message that names the invalid setting.
-    pub fn new(names: &[String], limit: Option<usize>) -> Result<Option<MetricLabels>, String> {
+    pub fn new(names: &[String], limit: Option<usize>) -> Result<Option<MetricLabels>, InvalidSetting> {
         let limit = limit.unwrap_or(DEFAULT_LABEL_SETS);
         if !(1..=MAX_LABEL_SETS).contains(&limit) {
-            return Err(format!("metric-label-limit: {limit} is out of range; it must be 1 to {MAX_LABEL_SETS}"));
+            return Err(InvalidSetting(format!(
+                "metric-label-limit: {limit} is out of range; it must be 1 to {MAX_LABEL_SETS}"
+            )));
         }
         if names.len() > MAX_METRIC_LABELS {
-            return Err(format!(
+            return Err(InvalidSetting(format!(
                 "metric-labels: {} labels are too many; name at most {MAX_METRIC_LABELS}",
                 names.len()
-            ));
+            )));
         }
         let mut labels = MetricLabels { names: Vec::new(), limit };
         for name in names {
             if name.is_empty() || name.len() > MAX_METRIC_LABEL_BYTES {
-                return Err(format!("metric-labels: each name must be 1 to {MAX_METRIC_LABEL_BYTES} bytes long"));
+                return Err(InvalidSetting(format!(
+                    "metric-labels: each name must be 1 to {MAX_METRIC_LABEL_BYTES} bytes long"
+                )));
             }
             if name.contains('=') {
-                return Err(format!(
+                return Err(InvalidSetting(format!(
                     "metric-labels: {name:?} has a value; give only the label's name, such as customer"
-                ));
+                )));
             }
             let exposed = prometheus_name(name);
             if let Some((other, _)) = labels.names.iter().find(|(_, known)| *known == exposed) {
-                return Err(format!(
+                return Err(InvalidSetting(format!(
                     "metric-labels: {other:?} and {name:?} would both be called {exposed} in metrics; remove one of them"
-                ));
+                )));
             }
             labels.names.push((name.clone(), exposed));
         }
@@ -91,7 +96,7 @@ fn prometheus_name(name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn selecting(names: &[&str]) -> Result<Option<MetricLabels>, String> {
+    fn selecting(names: &[&str]) -> Result<Option<MetricLabels>, InvalidSetting> {
         MetricLabels::new(&Vec::from_iter(names.iter().map(ToString::to_string)), None)
     }
 
@@ -112,10 +117,10 @@ mod tests {
             (&[long.as_str()], "1 to 256 bytes"),
             (&["a"; MAX_METRIC_LABELS + 1], "too many"),
         ] {
-            assert!(selecting(names).unwrap_err().contains(cause), "{names:?}");
+            assert!(selecting(names).unwrap_err().0.contains(cause), "{names:?}");
         }
         for limit in [0, MAX_LABEL_SETS + 1] {
-            assert!(MetricLabels::new(&[], Some(limit)).unwrap_err().contains("out of range"));
+            assert!(MetricLabels::new(&[], Some(limit)).unwrap_err().0.contains("out of range"));
         }
     }
 

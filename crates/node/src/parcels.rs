@@ -16,9 +16,19 @@ pub trait ParcelTransport: Send + Sync {
     /// after a timeout.
     fn send(&self, name: &NodeName, node: &Node, parcel: Vec<u8>) -> BoxFuture<'static, ParcelOutcome>;
 
-    /// Calls [`ParcelReceiver::follow`] on the node `name`, and returns its response or a description of the error.
-    fn announce(&self, name: &NodeName, node: &Node, request: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>>;
+    /// Calls [`ParcelReceiver::follow`] on the node `name`, and returns its response.
+    fn announce(
+        &self,
+        name: &NodeName,
+        node: &Node,
+        request: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, AnnounceError>>;
 }
+
+/// Another node has not responded to an announcement, or has rejected it.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct AnnounceError(pub String);
 
 /// The result of sending a parcel.
 #[derive(Clone, PartialEq, Eq, Debug)]

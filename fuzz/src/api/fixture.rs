@@ -22,7 +22,8 @@ use tenure_document::{
 };
 use tenure_node::{
     backend::{
-        ApplyEffect, ApplyOutcome, Backend, BackendError, Caller, ClusterStatus, FlowChange, IfMatch, PlanPreview, Raft,
+        ApplyEffect, ApplyOutcome, Backend, BackendError, Caller, ClusterStatus, FlowChange, IfMatch, NotReady,
+        PlanPreview, Raft,
     },
     read_model::ReadModel,
     records::{core_revision, decode_watch, encode, keys, requests},
@@ -288,7 +289,7 @@ impl Backend for FakeBackend {
         Box::pin(ready(Ok(preview::plan_preview(snapshot.records(), snapshot.revision()))))
     }
 
-    fn ready(&self) -> Result<(), String> {
+    fn ready(&self) -> Result<(), NotReady> {
         Ok(())
     }
 

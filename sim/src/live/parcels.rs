@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tenure_control::store_entry::Node;
 use tenure_document::{id::NodeName, token::Holder};
-use tenure_node::parcels::{ParcelOutcome, ParcelReceiver, ParcelTransport};
+use tenure_node::parcels::{AnnounceError, ParcelOutcome, ParcelReceiver, ParcelTransport};
 
 use super::{LiveWorld, records};
 use crate::{
@@ -45,7 +45,12 @@ impl ParcelTransport for Transport {
         })
     }
 
-    fn announce(&self, name: &NodeName, _: &Node, request: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn announce(
+        &self,
+        name: &NodeName,
+        _: &Node,
+        request: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, AnnounceError>> {
         let (this, machine) = (self.clone(), machine_of(name));
         Box::pin(async move {
             let line = this.line.clone();
@@ -59,6 +64,7 @@ impl ParcelTransport for Transport {
             line.ask(Place::Machine(machine), deliver)
                 .await
                 .unwrap_or_else(|| Err("the connection was reset".to_owned()))
+                .map_err(AnnounceError)
         })
     }
 }

@@ -163,7 +163,7 @@ impl Follower {
         let readiness = backend.ready();
         let snapshot = backend.read_model().snapshot();
         let Some(flow) = snapshot.flow(backend.now(), id) else {
-            return Err(readiness.map_or_else(Problem::unavailable, |()| not_found(id)));
+            return Err(readiness.map_or_else(|why| Problem::unavailable(why.0), |()| not_found(id)));
         };
         if flow.record.value.document.copies_body() {
             let detail =

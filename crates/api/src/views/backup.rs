@@ -30,22 +30,37 @@ pub struct ExportHeader {
     release: String,
 }
 
+/// Why this release cannot read a file as an export.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum UnsupportedExport {
+    /// The file has this other format.
+    #[error("its format is {0:?}, so it was not written by `tenure cluster export`")]
+    Format(String),
+    /// The export has a newer format version.
+    #[error(
+        "it has format version {version}, and release {own} reads only version {EXPORT_VERSION}; upgrade to release \
+         {release} or later",
+        own = env!("CARGO_PKG_VERSION")
+    )]
+    Newer {
+        /// The export's format version.
+        version: u64,
+        /// The release that has written the export.
+        release: String,
+    },
+}
+
 impl ExportHeader {
     /// Checks that this release can read the export.
     ///
     /// # Errors
     /// Fails if the file is not an export, or has a newer format version.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), UnsupportedExport> {
         if self.format != EXPORT_FORMAT {
-            return Err(format!("its format is {:?}, so it was not written by `tenure cluster export`", self.format));
+            return Err(UnsupportedExport::Format(self.format.clone()));
         }
         if self.version > EXPORT_VERSION {
-            return Err(format!(
-                "it has format version {}, and release {} reads only version {EXPORT_VERSION}; upgrade to release {} or later",
-                self.version,
-                env!("CARGO_PKG_VERSION"),
-                self.release
-            ));
+            return Err(UnsupportedExport::Newer { version: self.version, release: self.release.clone() });
         }
         Ok(())
     }

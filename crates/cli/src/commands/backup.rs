@@ -154,7 +154,7 @@ fn parse(bytes: &[u8]) -> Result<ExportView, String> {
              documents"
         ),
     })?;
-    header.check()?;
+    header.check().map_err(|error| error.to_string())?;
     serde_json::from_slice(bytes).map_err(|error| format!("the file is damaged: {error}"))
 }
 

@@ -115,7 +115,7 @@ async fn first_reachable(mut given: Vec<String>, output: Format) -> Result<Clien
     let mut errors = Vec::new();
     for url in given {
         let url = BaseUrl::new(&url).map_err(|why| Failure::Usage(format!("--directors: {why}")))?;
-        for director in resolve(&url).await.map_err(|why| errors.push(why)).unwrap_or_default() {
+        for director in resolve(&url).await.map_err(|why| errors.push(why.to_string())).unwrap_or_default() {
             let client = Client::new(&ClientOptions { server: Some(director.to_string()), output })?;
             match client.request(Method::GET, &["healthz"], &[]).timeout(HEALTH_CHECK_TIMEOUT).send().await {
                 Ok(_) => return Ok(client),

@@ -33,7 +33,8 @@ impl LocalNode {
     /// Returns a description of the invalid settings.
     pub(super) fn read() -> Result<LocalNode, String> {
         let settings = settings(None)?.local_api().map_err(|problems| problems.join("; "))?;
-        let secrets = settings.secret.as_ref().map(SecretSource::read).transpose()?;
+        let secrets =
+            settings.secret.as_ref().map(SecretSource::read).transpose().map_err(|error| error.to_string())?;
         Ok(LocalNode { settings, secrets })
     }
 

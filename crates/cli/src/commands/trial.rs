@@ -25,7 +25,7 @@ use futures_util::future::BoxFuture;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::Value;
-use tenure_api::trial_runner::TrialLimits;
+use tenure_api::trial_runner::{TrialError, TrialLimits};
 use tenure_codec::record::Position;
 use tenure_config::RawConfig;
 use tenure_document::{
@@ -276,13 +276,13 @@ pub(super) fn for_api(
     opener: Arc<dyn Opener>,
     spec: Spec,
     limits: TrialLimits,
-) -> BoxFuture<'static, Result<Value, String>> {
+) -> BoxFuture<'static, Result<Value, TrialError>> {
     Box::pin(async move {
-        let spec = Arc::new(without_linger(spec)?);
-        let masks = Masks::of(&spec).await.map_err(|reason| reason.detail)?;
+        let spec = Arc::new(without_linger(spec).map_err(TrialError)?);
+        let masks = Masks::of(&spec).await.map_err(|reason| TrialError(reason.detail))?;
         let recorder = Arc::new(Recorder::new(spec, masks, limits.records, limits.timeout));
         let exit = record(opener, &recorder, None, std::future::pending()).await;
-        serde_json::to_value(TrialReport::of(&recorder, exit)).map_err(|error| error.to_string())
+        serde_json::to_value(TrialReport::of(&recorder, exit)).map_err(|error| TrialError(error.to_string()))
     })
 }
 

@@ -74,7 +74,7 @@ pub(super) fn director(raw: RawDirector, directors: Vec<String>, format: Format)
 
 /// Advertises a service, and returns after it has been withdrawn.
 pub(super) fn advertise(raw: RawAdvertise, directors: Vec<String>, format: Format) -> Result<ExitCode, Failure> {
-    let config = raw.check(directors, std::env::var(TOKEN_VARIABLE).ok()).map_err(Failure::Usage)?;
+    let config = raw.check(directors, std::env::var(TOKEN_VARIABLE).ok()).map_err(|error| Failure::Usage(error.0))?;
     log(&config.log, config.log_format);
     let (log_format, runtime) = (config.log_format, super::runtime()?);
     let ended = runtime.block_on(tenure_director::sidecar::run(config));

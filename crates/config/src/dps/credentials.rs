@@ -4,7 +4,10 @@ use axum::http::{HeaderName, HeaderValue, Uri};
 use serde::Deserialize;
 use tenure_control::control_plane::registry::check_id;
 use tenure_document::flow::spec::Secret;
-use tenure_system::secret;
+use tenure_system::{
+    error::{InvalidSetting, StartError},
+    secret,
+};
 
 use super::DpsConfig;
 
@@ -74,9 +77,10 @@ impl FixedHeader {
     ///
     /// # Errors
     /// Fails if the secret is missing, or cannot be sent in a header.
-    pub fn resolve(&self) -> Result<(HeaderName, HeaderValue), String> {
+    pub fn resolve(&self) -> Result<(HeaderName, HeaderValue), InvalidSetting> {
         let value = HeaderValue::try_from(resolve(&self.value)?);
-        Ok((self.parsed_name()?, value.map_err(|_| "the value contains a control character")?))
+        let name = self.parsed_name().map_err(InvalidSetting)?;
+        Ok((name, value.map_err(|_| InvalidSetting("the value contains a control character".to_owned()))?))
     }
 
     pub(super) fn parsed_name(&self) -> Result<HeaderName, String> {
@@ -89,11 +93,11 @@ impl IncomingCredentials {
     ///
     /// # Errors
     /// Fails if the secret is missing or too short.
-    pub fn header_value(&self) -> Result<Option<(HeaderName, HeaderValue)>, String> {
+    pub fn header_value(&self) -> Result<Option<(HeaderName, HeaderValue)>, InvalidSetting> {
         match self.header.as_ref().map(FixedHeader::resolve).transpose()? {
-            Some((_, value)) if value.len() < MIN_HEADER_LENGTH => Err(format!(
+            Some((_, value)) if value.len() < MIN_HEADER_LENGTH => Err(InvalidSetting(format!(
                 "the value must have at least {MIN_HEADER_LENGTH} characters; generate one with `openssl rand -hex 16`"
-            )),
+            ))),
             header => Ok(header),
         }
     }
@@ -137,7 +141,7 @@ impl DpsConfig {
     ///
     /// # Errors
     /// Returns a message that names the setting.
-    pub fn check_secrets(&self) -> Result<(), String> {
+    pub fn check_secrets(&self) -> Result<(), StartError> {
         let (outgoing, register) = (self.outgoing.as_ref(), self.register.as_ref());
         let header = |header: Option<&FixedHeader>| header?.resolve().err();
         let secret = |secret: Option<&Secret>| resolve(secret?).err();
@@ -148,12 +152,13 @@ impl DpsConfig {
             ("register.header", header(register.and_then(|it| it.header.as_ref()))),
             ("register.oauth2.client-secret", secret(register.and_then(|it| Some(&it.oauth2.as_ref()?.client_secret)))),
         ];
-        problems.into_iter().find_map(|(setting, why)| Some(format!("dps.{setting}: {}", why?))).map_or(Ok(()), Err)
+        let first = problems.into_iter().find_map(|(setting, why)| Some(format!("dps.{setting}: {}", why?)));
+        first.map(StartError).map_or(Ok(()), Err)
     }
 }
 
-fn resolve(secret: &Secret) -> Result<String, String> {
-    secret::resolve(secret).map_err(|reason| reason.detail)
+fn resolve(secret: &Secret) -> Result<String, InvalidSetting> {
+    secret::resolve(secret).map_err(|reason| InvalidSetting(reason.detail))
 }
 
 pub(super) fn require(holds: bool, fix: &str) -> Result<(), String> {
@@ -173,7 +178,10 @@ mod tests {
 
     fn problems(text: &str) -> String {
         let config = RawConfig::from_text("t", &format!("[dps]\n{text}")).and_then(RawConfig::check);
-        config.map_or_else(|problems| problems.join("\n"), |it| it.dps.check_secrets().err().unwrap_or_default())
+        config.map_or_else(
+            |problems| problems.join("\n"),
+            |it| it.dps.check_secrets().err().map(|it| it.0).unwrap_or_default(),
+        )
     }
 
     #[test]

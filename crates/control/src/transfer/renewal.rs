@@ -73,6 +73,11 @@ pub struct RefreshRequest {
     pub is_form_in_query: bool,
 }
 
+/// An attempt to renew a transfer's access token has failed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct RenewalError(pub String);
+
 /// The outcome of a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RenewedToken {

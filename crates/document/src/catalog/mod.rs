@@ -263,8 +263,7 @@ impl Default for RemovalPolicy {
     }
 }
 
-/// A catalog's list cannot be read completely, or the catalog cannot use it. The message never quotes a row, which may
-/// contain secrets.
+/// A catalog's list cannot be read completely, or the catalog cannot use it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ListError(pub String);

@@ -133,7 +133,8 @@ fn an_unusable_certificate_or_key_file_is_rejected_with_a_specific_error() {
     let company = Company::new();
     let (one, other) = (company.signed(&["a"], false), company.signed(&["b"], false));
     let secret = SecretSource::Variable(Secrets::parse(SECRET).unwrap());
-    let error_for = |files: CertificateFiles| Identity::new("n", Vec::new(), &secret, Some(files), false).unwrap_err();
+    let error_for =
+        |files: CertificateFiles| Identity::new("n", Vec::new(), &secret, Some(files), false).unwrap_err().0;
     let mixed = error_for(CertificateFiles { key: other.key, ..one.clone() });
     assert!(mixed.contains("is not the key of"), "{mixed}");
     let unnamed = error_for(company.signed(&["www.example.com"], true));

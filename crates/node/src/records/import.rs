@@ -68,7 +68,7 @@ impl ImportRecords {
     ///
     /// # Errors
     /// Fails if a record cannot be read, or occurs twice.
-    pub fn decode(export: &ExportView) -> Result<ImportRecords, String> {
+    pub(crate) fn decode(export: &ExportView) -> Result<ImportRecords, String> {
         let (mut catalogs, mut flows, mut checkpoints, mut syncs) = Default::default();
         for it in &export.catalogs {
             let catalog: Catalog = parse(export, "the catalog", it, &it.record)?;

@@ -17,7 +17,10 @@ use tenure_pipeline::{pipeline::LiveFeeds, world::World};
 use tracing::warn;
 
 use super::{courier::KnownNodes, node::NodeHandle};
-use crate::{compat::compares_connections, parcels::ParcelTransport};
+use crate::{
+    compat::compares_connections,
+    parcels::{AnnounceError, ParcelTransport},
+};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two requests to a node, so that the writes of many flows share one.
@@ -119,17 +122,18 @@ impl Announcer {
         Some(flows)
     }
 
-    async fn request(&self, to: &NodeName, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    async fn request(&self, to: &NodeName, request: Vec<u8>) -> Result<Vec<u8>, AnnounceError> {
         let node = self.members.borrow().latest().nodes.get(to).map(|node| Arc::clone(&node.value));
-        let sending = self.transport.announce(to, &*node.ok_or("the node has no session")?, request);
+        let no_session = || AnnounceError("the node has no session".to_owned());
+        let sending = self.transport.announce(to, &*node.ok_or_else(no_session)?, request);
         let response = self.world.timeout(REQUEST_TIMEOUT, sending).await;
-        response.unwrap_or_else(|| Err(format!("no response within {REQUEST_TIMEOUT:?}")))
+        response.unwrap_or_else(|| Err(AnnounceError(format!("no response within {REQUEST_TIMEOUT:?}"))))
     }
 
     /// Returns true if the node counts as unreachable.
-    fn count_failure(&self, to: &NodeName, error: Option<&String>) -> bool {
+    fn count_failure(&self, to: &NodeName, error: Option<&AnnounceError>) -> bool {
         let failures = &mut self.state.lock().failures;
-        let Some(error) = error else {
+        let Some(AnnounceError(error)) = error else {
             failures.remove(to);
             return false;
         };

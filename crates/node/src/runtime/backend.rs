@@ -41,7 +41,7 @@ use super::{
 use crate::{
     backend::{
         ApplyEffect, ApplyOutcome, Backend, BackendError, Caller, CatalogBackend, ClusterStatus, FlowChange, IfMatch,
-        PlanPreview, backup::BackupBackend, position_change,
+        NotReady, PlanPreview, backup::BackupBackend, position_change,
     },
     read_model::{ClusterSnapshot, ReadModel},
     records::{encode, holds, join, keys, requests},
@@ -160,11 +160,11 @@ impl Backend for ServerBackend {
         })
     }
 
-    fn ready(&self) -> Result<(), String> {
+    fn ready(&self) -> Result<(), NotReady> {
         standing::check(&self.node, &*self.engine)?;
         match self.read_model.snapshot().is_complete() {
             true => Ok(()),
-            false => Err("the cluster state has not been fully loaded yet".to_owned()),
+            false => Err(NotReady("the cluster state has not been fully loaded yet".to_owned())),
         }
     }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tenure_control::transfer::{
     TransferUpdate,
-    renewal::{ReaderStatus, RefreshRequest, RenewalSchedule, RenewedToken},
+    renewal::{ReaderStatus, RefreshRequest, RenewalError, RenewalSchedule, RenewedToken},
 };
 use tenure_document::{
     flow::{Reason, reason::Code},
@@ -26,8 +26,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for one attempt. It is longer than the timeout of the request itself, which gives a better error.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The outcome of one request for a new token. The error says why there is none.
-pub type RefreshOutcome = Result<RenewedToken, String>;
+/// The outcome of one request for a new token.
+pub type RefreshOutcome = Result<RenewedToken, RenewalError>;
 
 /// Renews tokens until the process exits. `send` sends one request, whose secrets are decrypted.
 pub async fn renew(
@@ -79,14 +79,16 @@ async fn attempt(
 ) -> (RefreshRequest, RefreshOutcome) {
     let exchange = async {
         // Get the keys first. A failure after the request would lose a refresh token that the provider has rotated.
-        let keys = server.keys.for_sealing().await.map_err(|_| "the cluster's encryption keys cannot be read")?;
-        let secrets = keyring::opened(request.secrets.clone(), &*server.keys).await.map_err(|reason| reason.detail)?;
+        let keys = server.keys.for_sealing().await;
+        let keys = keys.map_err(|_| RenewalError("the cluster's encryption keys cannot be read".to_owned()))?;
+        let secrets = keyring::opened(request.secrets.clone(), &*server.keys).await;
+        let secrets = secrets.map_err(|reason| RenewalError(reason.detail))?;
         let mut renewed = send(RefreshRequest { secrets, ..request.clone() }).await?;
         keys.seal(&mut renewed.secrets);
-        Ok::<_, String>(renewed)
+        Ok(renewed)
     };
     let outcome = server.world.timeout(ATTEMPT_TIMEOUT, exchange).await;
-    (request, outcome.unwrap_or_else(|| Err(format!("the attempt took longer than {ATTEMPT_TIMEOUT:?}"))))
+    (request, outcome.unwrap_or_else(|| Err(RenewalError(format!("the attempt took longer than {ATTEMPT_TIMEOUT:?}")))))
 }
 
 /// Records an outcome. Only the first of consecutive failures is logged, and the flow's reason shows the latest one.
@@ -95,7 +97,9 @@ fn record(schedule: &mut RenewalSchedule, now: Moment, request: &RefreshRequest,
     let outcome =
         outcome.map_err(|why| Reason::new(Code::SourceFailed, format!("cannot renew the access token: {why}")));
     match (schedule.record_attempt(now, request, outcome), error) {
-        (Some(0), Some(why)) => warn!(%flow, why, "cannot renew the transfer's access token; retrying with backoff"),
+        (Some(0), Some(RenewalError(why))) => {
+            warn!(%flow, why, "cannot renew the transfer's access token; retrying with backoff")
+        }
         (Some(failures @ 1..), None) => info!(%flow, failures, "renewed the transfer's access token"),
         _ => (),
     }

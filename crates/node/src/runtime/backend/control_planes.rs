@@ -8,7 +8,7 @@ use tenure_system::{keyring, keyring::Keyring};
 
 use super::{ServerBackend, calls, catalogs::resealed};
 use crate::{
-    backend::{BackendError, ControlPlaneBackend},
+    backend::{BackendError, ControlPlaneBackend, UndecryptableSecret},
     records::{control_planes, keys},
     runtime::backup::Backups,
 };
@@ -37,13 +37,11 @@ impl ControlPlaneBackend for ServerBackend {
         })
     }
 
-    fn open_secret(&self, secret: Secret) -> BoxFuture<'_, Result<String, String>> {
+    fn open_secret(&self, secret: Secret) -> BoxFuture<'_, Result<String, UndecryptableSecret>> {
         Box::pin(async move {
             match keyring::opened(Text::Secret(secret), &*self.keys).await {
                 Ok(Text::Secret(Secret::Value(value))) => Ok(value),
-                Ok(_) | Err(_) => Err("cannot decrypt the client secret in the control plane's registration; if the \
-                    cluster's keys were lost, register the control plane again"
-                    .to_owned()),
+                Ok(_) | Err(_) => Err(UndecryptableSecret),
             }
         })
     }
