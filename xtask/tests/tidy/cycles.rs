@@ -16,7 +16,7 @@ type ItemPath<'a> = Vec<&'a str>;
 type Graph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, String>>;
 
 /// Splits Rust code into words and punctuation, and drops comments and the contents of literals.
-fn tokens(mut code: &str) -> Vec<&str> {
+pub(crate) fn tokens(mut code: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     while let Some(first) = code.chars().next() {
         let end_of = |from: usize, end: &str| code[from..].find(end).map_or(code.len(), |at| from + at + end.len());

@@ -4,6 +4,7 @@ mod build;
 mod compat;
 mod cycles;
 mod error_text;
+mod error_types;
 mod layers;
 mod limits;
 mod names;
