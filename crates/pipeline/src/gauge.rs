@@ -39,16 +39,11 @@ pub struct Gauge {
     pub repeated: AtomicU64,
     /// Records dropped by the codec's `where` filter, and messages that matched a rule in the source's `answers`.
     pub filtered: AtomicU64,
-    /// Total bytes of partial records that were cut off when a connection closed. The feed will send those records
-    /// again.
-    pub unfinished: AtomicU64,
     /// When the last record arrived, in milliseconds on the node's clock, or 0 before the first record. Filtered
     /// records do not count.
     pub last_record: AtomicU64,
     /// See [`Gauge::take_last_data`]. It is 0 if there is no such time.
     last_data: AtomicU64,
-    /// When the latest reader of a `serve` sink arrived, or 0. The feed does not count as silent before that time.
-    reader_arrived: AtomicU64,
     /// How long the current batch has been waiting for the sink to commit it.
     pub writing: ConditionTimer,
     /// How long the feed has been throttled because the sink is slow.
@@ -77,8 +72,6 @@ pub struct Gauge {
     pub is_replay_done: AtomicBool,
     /// One bit for each [`Excerpt`] that `excerpts` holds, so that frequent checks need not take its lock.
     present: AtomicU8,
-    /// See [`Gauge::losses_recorded`].
-    losses_recorded: AtomicU64,
     /// One more than the value of [`Gauge::lag`], or 0 if there is none.
     lag: AtomicU64,
     /// The node's histogram of commit latencies, if this flow contributes to it.
@@ -125,7 +118,7 @@ impl Recalled {
     }
 }
 
-/// Excerpts of what the upstream sent, with secrets removed, and the flow's tap. Most flows have neither.
+/// Excerpts of what the upstream sent, with secrets removed, and other state that most flows never have.
 #[derive(Default)]
 struct Excerpts {
     symptom: Option<(Symptom, Moment)>,
@@ -135,6 +128,10 @@ struct Excerpts {
     findings: Option<Box<DataFindings>>,
     left_rejected: Option<NonZeroU32>,
     tap: Tap,
+    /// See [`Gauge::losses_recorded`].
+    losses_recorded: u64,
+    /// When the latest reader of a `serve` sink arrived. The feed does not count as silent before that time.
+    reader_arrived: Moment,
 }
 
 /// The parts of [`Excerpts`] that are looked for in every frame, batch or status report.
@@ -146,6 +143,8 @@ enum Excerpt {
     Loss = 4,
     Raised = 8,
     Findings = 16,
+    RecordedLosses = 32,
+    Reader = 64,
 }
 
 /// Tracks how long a condition has been true.
@@ -236,7 +235,7 @@ impl Gauge {
 
     /// Returns the time since which the feed has been silent, or 0 if it has not been read yet.
     pub fn silent_since(&self) -> Moment {
-        Moment(self.last_record.load(Ordering::Relaxed).max(self.reader_arrived.load(Ordering::Relaxed)))
+        Moment(self.last_record.load(Ordering::Relaxed)).max(self.read(Excerpt::Reader, |it| it.reader_arrived))
     }
 
     /// If the connection has failed without notice, returns when it last delivered data, and forgets that time.
@@ -256,12 +255,14 @@ impl Gauge {
 
     /// Clears everything that described the previous reader of a `serve` sink. The counters keep their values.
     pub fn begin_reader(&self, now: Moment) {
-        self.reader_arrived.store(now.0, Ordering::Relaxed);
         [&self.writing, &self.slow, &self.repeating, &self.incomplete_record]
             .into_iter()
             .for_each(ConditionTimer::clear);
         *self.position.lock() = None;
-        self.excerpts().iter_mut().for_each(|it| (it.symptom, it.raised) = (None, Vec::new()));
+        let mut excerpts = self.excerpts();
+        let excerpts = excerpts.get_or_insert_default();
+        (excerpts.symptom, excerpts.raised, excerpts.reader_arrived) = (None, Vec::new(), now);
+        self.mark(Excerpt::Reader, true);
     }
 
     /// Returns the problem seen in the upstream's messages since the last valid record, if any. Also returns how long
@@ -307,11 +308,12 @@ impl Gauge {
 
     /// Returns a counter that rises after the gap ledger has stored or settled a loss for this run.
     pub fn losses_recorded(&self) -> u64 {
-        self.losses_recorded.load(Ordering::Relaxed)
+        self.read(Excerpt::RecordedLosses, |it| it.losses_recorded)
     }
 
     pub(crate) fn note_recorded_loss(&self) {
-        self.losses_recorded.fetch_add(1, Ordering::Relaxed);
+        self.excerpts().get_or_insert_default().losses_recorded += 1;
+        self.mark(Excerpt::RecordedLosses, true);
     }
 
     /// Raises the problem of this kind for the rest of the run, or clears it if there is no `detail`.
@@ -394,6 +396,11 @@ impl Gauge {
     #[inline]
     fn has(&self, excerpt: Excerpt) -> bool {
         self.present.load(Ordering::Relaxed) & excerpt as u8 != 0
+    }
+
+    /// Returns a part of the excerpts, or its default if that part is absent.
+    fn read<T: Default>(&self, excerpt: Excerpt, part: impl FnOnce(&Excerpts) -> T) -> T {
+        self.has(excerpt).then(|| self.excerpts().as_deref().map(part)).flatten().unwrap_or_default()
     }
 
     fn mark(&self, excerpt: Excerpt, is_present: bool) {

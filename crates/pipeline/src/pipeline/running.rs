@@ -176,9 +176,8 @@ impl<R: FeedReader> Pipeline<R> {
         if reader.poll_stopped(cx).is_pending() || !writer.is_idle() || writer.waits_for_replay(reader.state(), parts) {
             return None;
         }
-        let (exit, (unfinished, length)) = (*writer.ending.take()?, reader.unfinished());
-        parts.gauge.unfinished.fetch_add(length, Ordering::Relaxed);
-        Some(writer.explained(exit, unfinished, parts))
+        let exit = *writer.ending.take()?;
+        Some(writer.explained(exit, reader.unfinished(), parts))
     }
 
     /// Returns true if a strict flow must stop because the node's session has expired. Returns false while a write is

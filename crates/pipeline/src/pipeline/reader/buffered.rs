@@ -433,8 +433,8 @@ impl FeedReader for BufferedReader {
         self.live.put_back();
     }
 
-    fn unfinished(&self) -> (&[u8], u64) {
+    fn unfinished(&self) -> &[u8] {
         let closed = self.live.reader.as_ref().map(|reader| &reader.connection).filter(|it| !it.is_open());
-        closed.map_or((&[], 0), |connection| (connection.splitter.head(), connection.splitter.unfinished()))
+        closed.map_or(&[], |connection| connection.splitter.head())
     }
 }

@@ -94,6 +94,6 @@ pub(super) trait FeedReader: Send {
     /// Notes that the writer has ended, even if the pipeline was aborted.
     fn leave(&mut self, writer: &mut Writer, parts: &Parts);
 
-    /// Returns the start of the record that has not arrived completely, and the number of its bytes that have.
-    fn unfinished(&self) -> (&[u8], u64);
+    /// Returns the start of the record that has not arrived completely.
+    fn unfinished(&self) -> &[u8];
 }

@@ -348,7 +348,7 @@ impl FeedReader for PacedReader {
         writer.warn_of_dropped_records(writer.unstored(true), parts);
     }
 
-    fn unfinished(&self) -> (&[u8], u64) {
-        (self.connection.splitter.head(), self.connection.splitter.unfinished())
+    fn unfinished(&self) -> &[u8] {
+        self.connection.splitter.head()
     }
 }
