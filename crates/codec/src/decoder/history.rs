@@ -8,7 +8,8 @@ use super::Mark;
 use crate::record::{Cell, Position, Row, Rows};
 
 /// Maximum number of records remembered from one request body or polled response. The limit is high because the entire
-/// body may be sent again, and every record in it must then be recognised as a duplicate.
+/// body may be sent again, and every record in it must then be recognised as a duplicate. It also applies to the records
+/// of a stream that share the highest position.
 pub(super) const MAX_BODY_HISTORY: usize = 65_536;
 
 /// Maximum capacity that a new generation of fingerprints takes over from an old one.

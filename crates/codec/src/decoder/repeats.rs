@@ -51,6 +51,9 @@ pub struct Repeats {
     fallen_to: Option<Position>,
     /// Whether only the declared order has shown that a stream's latest records are repeats.
     has_unproven_drop: bool,
+    /// Whether a stream has had several new records at the highest position, and the history has all of them. It must
+    /// keep them to recognise the next one as new.
+    is_highest_shared: bool,
     history: History,
     connection: Connection,
     /// The value of `connection` before the current message, for rollback.
@@ -150,6 +153,7 @@ impl Repeats {
             foreign: None,
             fallen_to: None,
             has_unproven_drop: false,
+            is_highest_shared: false,
             connection: Connection::default(),
             before_message: Connection::default(),
             shares_positions: false,
@@ -257,6 +261,7 @@ impl Repeats {
         }
         if order == Ordering::Greater {
             self.history.add(print, false);
+            self.is_highest_shared = false;
             if self.kept.rise(mark) && self.is_stream() {
                 (self.connection.last_record, self.fallen_to, self.has_unproven_drop) = (Some(record), None, false);
             }
@@ -337,7 +342,7 @@ impl Repeats {
         self.has_unproven_drop |= novelty == Novelty::Repeat && proof != ReplayProof::Found;
         self.has_unproven_drop &= found != Match::Record;
         if novelty == LATE && is_highest && !self.kept.has_risen && self.is_stream() {
-            self.connection.last_record = Some(record);
+            (self.connection.last_record, self.is_highest_shared) = (Some(record), true);
         }
         self.connection.has_met_last |= is_last || is_highest && self.last_record().is_none();
         self.connection.has_met_start |= is_highest;
@@ -455,9 +460,10 @@ impl Repeats {
         self.connection.has_moved_on |= kept_rose || passed_rose == Some(true);
         self.connection.has_caught_up = self.connection.has_met_start;
         self.history.end_message();
-        let size = if self.is_ingest || self.is_polled { MAX_BODY_HISTORY } else { STREAM_HISTORY_SIZE };
+        let keeps_all = self.is_ingest || self.is_polled || self.is_highest_shared;
+        let size = if keeps_all { MAX_BODY_HISTORY } else { STREAM_HISTORY_SIZE };
         if self.history.rotate_at(size, self.kept.committed.as_ref()) {
-            self.lowest = [None, None];
+            (self.lowest, self.is_highest_shared) = ([None, None], false);
         }
         self.connection.has_assumed_ids = false;
         self.before_message = self.connection;
@@ -475,7 +481,9 @@ impl Repeats {
     /// Updates the duplicate-detection state at the end of an HTTP request or response body.
     pub(super) fn end_body(&mut self) {
         let size = if self.is_ingest { INGEST_HISTORY_SIZE } else { STREAM_HISTORY_SIZE };
-        self.history.rotate_at(size, self.kept.committed.as_ref());
+        if !self.is_highest_shared {
+            self.history.rotate_at(size, self.kept.committed.as_ref());
+        }
         (self.connection.latest, self.connection.replayed) = (None, None);
     }
 

@@ -349,6 +349,18 @@ fn two_resent_records_with_one_position_do_not_make_the_rest_of_the_replay_doubt
 }
 
 #[test]
+fn thousands_of_records_with_one_position_are_stored_once_each() {
+    let records = |seq: u64, ids: std::ops::Range<usize>| {
+        let name = |id: usize| String::from_iter(id.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')));
+        Vec::from_iter(ids.map(|id| format!("{seq}{}", name(id)))).join(" ")
+    };
+    let feed = [records(1, 0..2000), records(2, 0..1000), "|".to_owned(), records(2, 0..2000), records(3, 0..2000)];
+    let (rising, resent) = (|count: usize| format!("n{}", "l".repeat(count - 1)), "r".repeat(1000));
+    let expected = [rising(2000), rising(1000), "|".to_owned(), resent, "l".repeat(1000), rising(2000)];
+    assert_eq!(outcomes(None, &feed.join(" ")), expected.concat());
+}
+
+#[test]
 fn the_error_of_a_doubtful_record_names_the_position_that_it_is_below() {
     let (_, batch) = decode(&spec(INCREASING), &[b"{\"seq\":1}\n{\"seq\":9999}\n{\"seq\":1,\"other\":true}\n"]);
     assert!(batch.rejected[0].error.starts_with("position 1 is not higher than the earlier position 9999,"));
