@@ -85,6 +85,13 @@ async fn restore_fence(
             if has_own_file(spec) {
                 commits.keep_rows();
             }
+            if has_own_file(spec) && last.seq > 0 {
+                let detail = "the SQLite file has none of the flow's earlier commits, so the flow has started from the \
+                    beginning; if it has moved, its earlier rows are in the previous node's file, so tie it to one node \
+                    with `placement.require`; run `tenure flow restart` to end this notice";
+                warn!(flow = %grant.flow, "{detail}");
+                parts.gauge.set_problem(Code::FenceLost, Some(detail));
+            }
             Ok(())
         }
         AfterLostFence::Wait(reason) => {

@@ -63,6 +63,18 @@ async fn a_flow_that_loses_its_node_and_its_fence_waits_for_a_seek() {
     expect_each_once(&node, &feed).await;
 }
 
+/// A flow finds such a file when it moves to another machine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_that_finds_an_empty_sqlite_file_starts_again_with_a_notice() {
+    let (node, feed) = start().await;
+    assert_eq!(node.cli("flow suspend f").0, 0);
+    run(&node, "DELETE FROM t; DELETE FROM tenure_flow_fence; DELETE FROM tenure_gaps");
+    assert_eq!(node.cli("flow resume f").0, 0);
+
+    node.reports("the SQLite file has none of the flow's earlier commits").await;
+    expect_each_once(&node, &feed).await;
+}
+
 /// The sink then looks as if the first holder had died before its claim, and another flow had written the rows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_that_may_never_have_run_starts_with_a_notice_instead_of_waiting() {
