@@ -232,6 +232,7 @@ codes! {
         NoArray "no_array" "Messages have no array at the `each` of the codec or of a table, so those records are not stored."
         AllFiltered "all_filtered" "The codec has filtered out every record so far."
         OutOfOrder "out_of_order" "Records arrived late or shared a position, so a reconnect can miss such records."
+        NumberingRestarted "numbering_restarted" "The feed may have restarted its numbering, so records that were dropped as repeats may be missing."
         PositionsNotIntegers "positions_not_integers" "The position has `order: consecutive`, but its values are not integers."
         NoRecordTime "no_record_time" "Records have no readable time at `supervision.lag.at`."
         ColumnNeverFilled "column_never_filled" "A column has had no value in any record so far."

@@ -34,6 +34,23 @@ async fn the_records_after_a_position_that_is_far_ahead_are_not_dropped() {
     assert!(rejected_of(|id| if id == 20 { 1_000_000 } else { id }).await >= 400);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_feed_that_resumes_gets_a_notice_if_it_restarts_its_counter_but_not_if_it_replays() {
+    for (second_day, kinds) in [(1, json!(null)), (2, json!("numbering_restarted"))] {
+        let lines = |day: u64, last: u64| {
+            String::from_iter((1..=last).map(|seq| format!("{}\n", json!({ "day": day, "seq": seq }))))
+        };
+        let upstream = Upstream::start(move |mut client| match (client.position(), client.number) {
+            (_, 0) => _ = client.send(lines(1, 300)),
+            _ => client.send(lines(second_day, 400)).wait(),
+        });
+        let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+        node.until("the last record is reported", async || node.view().await["position"] == "400").await;
+        let view = node.view().await;
+        assert_eq!(view["problems"][0]["kind"], kinds, "{view}");
+    }
+}
+
 /// After a move by logical replication, the sequences of the user's table and of `tenure_rejected` are behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_record_that_conflicts_with_an_identity_column_is_rejected_instead_of_skipped() {

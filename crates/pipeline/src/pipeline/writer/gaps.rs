@@ -17,6 +17,7 @@ use tenure_flow_rules::{
     },
     supervisor::RECOVERY_PERIOD,
 };
+use tracing::warn;
 
 use super::{Parts, ReaderState, Start, Writer, rereading::Rereading};
 use crate::loss::LossReport;
@@ -29,6 +30,8 @@ pub(in crate::pipeline) struct Recovery {
     /// Whether a live feed's first record is still to move `opened`.
     awaits_record: bool,
     first_commit: Option<Moment>,
+    /// Whether [`Writer::note_unproven_drops`] has found any.
+    has_unproven_drops: bool,
     /// Fires when the source has stayed open long enough to end the gap without a record.
     timer: Option<BoxFuture<'static, ()>>,
     /// The number of positions that the ledger has received.
@@ -104,6 +107,7 @@ impl Writer {
             opened: opened.at,
             awaits_record: !has_stayed_connected,
             first_commit: None,
+            has_unproven_drops: false,
             timer,
             reported: 0,
             has_stayed_connected,
@@ -189,9 +193,24 @@ impl Writer {
             && self.intake.decoder.evidence().is_some_and(|evidence| evidence.has_fallen_back)
             && SourceFacts::of(&parts.spec) == SourceFacts::Resumes;
         if is_dropping {
-            recovery.opened = parts.world.now();
+            (recovery.opened, recovery.has_unproven_drops) = (parts.world.now(), true);
         }
         is_dropping
+    }
+
+    /// Warns if the feed has passed the stored position after such drops, without sending the last stored record again.
+    fn warn_of_restarted_numbering(&mut self, parts: &Parts) {
+        let Some((recovery, evidence)) = self.recovery.as_mut().zip(self.intake.decoder.evidence()) else { return };
+        if !evidence.positions.is_empty()
+            && std::mem::take(&mut recovery.has_unproven_drops)
+            && evidence.has_fallen_back
+        {
+            let detail = "after a reconnect, records up to the stored position were dropped as repeats, but the last \
+                stored record was not among them; if the feed has restarted its numbering, they are missing, so set \
+                `position.session`; run `tenure flow restart` to end this notice";
+            warn!(flow = %parts.grant.flow, "{detail}");
+            parts.gauge.set_problem(Code::NumberingRestarted, Some(detail));
+        }
     }
 
     /// Reports the drops that [`Writer::note_unproven_drops`] finds at the end of a run.
@@ -215,6 +234,7 @@ impl Writer {
     /// Ends the gap after a commit that stored rows or a position.
     pub(in crate::pipeline) fn note_progress(&mut self, now: Moment, reader: ReaderState, parts: &Parts) {
         self.note_unproven_drops(parts);
+        self.warn_of_restarted_numbering(parts);
         let Some(recovery) = &mut self.recovery else { return };
         let positions = self.intake.decoder.evidence().map_or(0, |evidence| evidence.positions.len());
         if recovery.first_commit.is_some() && positions == recovery.reported {
@@ -255,6 +275,7 @@ impl Writer {
             opened: self.since,
             awaits_record: false,
             first_commit: None,
+            has_unproven_drops: false,
             timer,
             reported: 0,
             has_stayed_connected: false,
