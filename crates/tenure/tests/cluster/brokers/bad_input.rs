@@ -30,7 +30,9 @@ async fn bad_and_unwanted_messages_are_counted_and_never_read_again(feed: &Topic
     let filtered = async || node.api.metric("tenure_records_filtered_total").await.ok().flatten();
     feed.publish([vec![b'x'; 17 << 20]]);
     feed.publish(["{\n  \"seq\": 1\n}"]);
-    feed.publish([&b"not JSON"[..], b"\xff\xfe\0"].repeat(2_500));
+    // Identical records would share a row.
+    let bad = |number: u32| [&b"not JSON"[..], b"\xff\xfe\0"].map(|it| [it, number.to_string().as_bytes()].concat());
+    feed.publish((0..2_500).flat_map(bad));
     feed.publish([r#"{"seq":0}"#, ""].repeat(2_500));
     node.until("all are counted", async || {
         filtered().await == Some(5_000.0) && node.select("1", "tenure_rejected").len() == 5_001
