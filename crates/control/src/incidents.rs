@@ -124,9 +124,14 @@ impl IncidentTopic {
         let main = main.map(|topic| {
             (topic, reason.cloned().unwrap_or_else(|| Reason::new(Code::Starting, "the flow has not started")))
         });
-        // These two accompany `bad_records` and `records_missing`.
-        let data = data_problems.iter().filter(|it| !matches!(it.code, Code::RejectedWaiting | Code::NumbersSkipped));
-        main.into_iter().chain(data.map(|it| (IncidentTopic::Warning(it.code), it.clone())))
+        let data = data_problems.iter().filter_map(|it| match it.code {
+            // It accompanies `records_missing`.
+            Code::NumbersSkipped => None,
+            // `bad_records` ends soon after the last rejection, but its incident lasts while the records wait.
+            Code::RejectedWaiting => Some((IncidentTopic::Warning(Code::BadRecords), it.clone())),
+            code => Some((IncidentTopic::Warning(code), it.clone())),
+        });
+        data.chain(main)
     }
 }
 

@@ -68,3 +68,12 @@ fn the_incidents_of_any_number_of_flows_fit_into_one_store_entry() {
     assert_eq!((incidents.unsent.len(), incidents.unsent[0].discarded), (32, 168));
     assert_eq!(incidents.open.iter().map(|it| 1 + it.message.merged.len()).sum::<usize>(), 200);
 }
+
+#[test]
+fn the_incident_of_rejected_records_lasts_while_they_wait() {
+    let (rejecting, waiting) = (Reason::new(Code::BadRecords, "why"), [Reason::new(Code::RejectedWaiting, "why")]);
+    for reason in [&rejecting, &waiting[0]] {
+        let topics = BTreeMap::from_iter(IncidentTopic::of_flow(FlowCondition::Notable, Some(reason), &waiting));
+        assert_eq!(topics, [(IncidentTopic::Warning(Code::BadRecords), reason.clone())].into());
+    }
+}
