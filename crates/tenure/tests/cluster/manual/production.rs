@@ -52,6 +52,7 @@ async fn the_production_page_takes_over_the_feeds_of_customers_in_mongodb_and_se
     let complete = "SELECT feed, count(*) = max(seq) AND count(*) = count(DISTINCT seq) AND max(seq) > 3 FROM trades";
     let stored = || postgres.sql(&url, &format!("{complete} GROUP BY feed ORDER BY feed"));
     until("each record is stored once", TIMEOUT, async || stored().trim() == "acme.f000|t\nacme.f001|t").await;
+    assert_eq!([0, 1].map(|feed| feeds.ledger().visits(feed)[0].after), [3, 0]);
 
     drop(feeds);
     let has_alert = async || alerts.lock().unwrap().iter().any(|body| body.contains("acme.f000"));
