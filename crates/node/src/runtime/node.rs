@@ -415,6 +415,7 @@ impl Shell {
             Effect::Report(flow) => {
                 if !self.machine.flows().contains_key(&flow) {
                     self.release_backlog(&flow);
+                    self.pipelines.forget_notices(&flow);
                     self.pipelines.connectors().replace_token(&flow, None);
                 }
                 self.changed_flows.insert(flow);
@@ -593,7 +594,11 @@ impl Shell {
         match order.flow.document.clone().check() {
             Ok(spec) => {
                 self.fence_off_former_sinks(&flow, token, order, fenced_before);
-                self.pipelines.start(self.grant(flow.clone(), token, order, &spec), Arc::new(spec));
+                self.pipelines.start(
+                    self.grant(flow.clone(), token, order, &spec),
+                    Arc::new(spec),
+                    order.flow.restarts,
+                );
                 self.clear_requests_when_done(flow, token, &order.flow);
             }
             Err(problems) => {

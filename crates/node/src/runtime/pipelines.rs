@@ -36,8 +36,16 @@ pub type ToNode = mpsc::UnboundedSender<Input>;
 struct Running {
     token: Token,
     origin: u64,
+    restarts: u64,
     stop: StopSignal,
     gauge: Arc<Gauge>,
+}
+
+/// The notices about past events that a flow's last run had. Its next run cannot detect those events again, so it takes
+/// the notices over, unless a user has restarted the flow.
+struct EventNotices {
+    restarts: u64,
+    notices: Vec<Reason>,
 }
 
 #[derive(Default)]
@@ -48,6 +56,7 @@ struct Table {
     ended_runs: Vec<EndedRun>,
     /// See [`Pipelines::leftovers`].
     leftovers: HashMap<FlowId, Leftovers>,
+    event_notices: HashMap<FlowId, EventNotices>,
 }
 
 impl Table {
@@ -61,6 +70,11 @@ impl Table {
             Some(leftovers) => self.leftovers.insert(flow.clone(), leftovers),
             None => self.leftovers.remove(flow),
         };
+        let mut notices = pipeline.gauge.warnings();
+        notices.retain(|it| matches!(it.code, Code::FenceLost | Code::NumberingRestarted));
+        if !notices.is_empty() {
+            self.event_notices.insert(flow.clone(), EventNotices { restarts: pipeline.restarts, notices });
+        }
         self.ended_runs.push(EndedRun::new(flow.clone(), pipeline.token, pipeline.origin, &pipeline.gauge, exit));
     }
 }
@@ -102,20 +116,23 @@ impl Pipelines {
     }
 
     /// Starts one attempt to run a flow's pipeline. The node is notified exactly once when the pipeline ends, even if
-    /// the pipeline panics or is aborted.
-    pub fn start(&self, grant: Grant, spec: Arc<Spec>) {
+    /// the pipeline panics or is aborted. `restarts` is the number of times that a user has restarted the flow.
+    pub fn start(&self, grant: Grant, spec: Arc<Spec>, restarts: u64) {
         let (flow, token, origin) = (grant.flow.clone(), grant.token, grant.origin);
         let (stop, gauge) = (StopSignal::default(), self.metrics.new_gauge(self.control.now(), &spec));
         let mut body =
             self.connectors.run(grant, spec, stop.clone(), Arc::clone(&gauge), self.phase_hook(&flow, token));
         self.metrics.starts.inc();
-        let running = Running { token, origin, stop: stop.clone(), gauge: Arc::clone(&gauge) };
+        let running = Running { token, origin, restarts, stop: stop.clone(), gauge: Arc::clone(&gauge) };
         {
             let mut table = self.table();
             // If the flow already has an entry, that pipeline was abandoned because it was blocking its thread. Keep
             // its counters in the totals.
             if let Some(stuck) = table.running.insert(flow.clone(), running) {
                 table.retire(&flow, &stuck, None);
+            }
+            if let Some(earlier) = table.event_notices.remove(&flow).filter(|it| it.restarts == restarts) {
+                earlier.notices.iter().for_each(|notice| gauge.set_problem(notice.code, Some(&notice.detail)));
             }
         }
         self.tails.starting(&flow, &gauge);
@@ -206,6 +223,11 @@ impl Pipelines {
     /// Discards those leftovers, once the flow has stopped.
     pub(super) fn forget_leftovers(&self, flow: &FlowId) {
         self.table().leftovers.remove(flow);
+    }
+
+    /// Discards the notices of a flow that has left this node.
+    pub(super) fn forget_notices(&self, flow: &FlowId) {
+        self.table().event_notices.remove(flow);
     }
 
     fn ended(&self, flow: FlowId, token: Token, exit: Exit) {

@@ -86,8 +86,8 @@ async fn restore_fence(
                 commits.keep_rows();
             }
             if has_own_file(spec) && last.seq > 0 {
-                let detail = "the SQLite file has none of the flow's earlier commits, so the flow has started from the \
-                    beginning; if it has moved, its earlier rows are in the previous node's file, so tie it to one node \
+                let detail = "the SQLite file has none of the flow's earlier commits, so the flow has started without a \
+                    position; if it has moved, its earlier rows are in the previous node's file, so tie it to one node \
                     with `placement.require`; run `tenure flow restart` to end this notice";
                 warn!(flow = %grant.flow, "{detail}");
                 parts.gauge.set_problem(Code::FenceLost, Some(detail));
