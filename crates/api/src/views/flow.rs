@@ -47,8 +47,9 @@ pub struct FlowLine {
     pub state: StateView,
     /// The reason why the flow is not running, or a warning about a running flow.
     pub reason: Option<ReasonView>,
-    /// All problems with the flow's data: `records_missing`, `rejected_waiting`, `column_empty`, `numbers_skipped` and
-    /// `lagging`. The first one is also the `reason` of a running flow that has no other. Absent if there are none.
+    /// All problems with the flow's data: `records_missing`, `rejected_waiting`, `column_empty`, `numbers_skipped`,
+    /// `numbering_restarted` and `lagging`. The first one is also the `reason` of a running flow that has no other. Absent
+    /// if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_problems: Vec<ReasonView>,
     /// The node that the flow is assigned to.

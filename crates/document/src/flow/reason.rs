@@ -213,6 +213,9 @@ codes! {
         NumbersSkipped "numbers_skipped" Data "Feed skipped numbers"
             "The flow's position has `order: consecutive`, but the feed has recently skipped some numbers. The flow keeps running."
             "Run `tenure flow history ID` to see which numbers are missing, and contact the upstream's operator. If the feed does not use every number, set `order: increasing`."
+        NumberingRestarted "numbering_restarted" Data "Feed may have restarted its numbering"
+            "After a reconnect, the flow dropped records below its position as repeats, but the last stored record was not among them. They may be missing. The flow keeps running."
+            "If the feed has restarted its numbering, set `position.session`, and fetch the records with `tenure flow seek`. End the warning with `tenure flow restart ID`. It also ends when the flow moves."
         Lagging "lagging" Data "Feed is behind"
             "The times in the flow's latest records are older than `supervision.lag` allows. The flow keeps running."
             "Wait if the flow is catching up after an interruption. Otherwise, check the upstream, the load of the sink and the node's clock."
@@ -232,7 +235,6 @@ codes! {
         NoArray "no_array" "Messages have no array at the `each` of the codec or of a table, so those records are not stored."
         AllFiltered "all_filtered" "The codec has filtered out every record so far."
         OutOfOrder "out_of_order" "Records arrived late or shared a position, so a reconnect can miss such records."
-        NumberingRestarted "numbering_restarted" "The feed may have restarted its numbering, so records that were dropped as repeats may be missing."
         PositionsNotIntegers "positions_not_integers" "The position has `order: consecutive`, but its values are not integers."
         NoRecordTime "no_record_time" "Records have no readable time at `supervision.lag.at`."
         ColumnNeverFilled "column_never_filled" "A column has had no value in any record so far."
@@ -311,8 +313,14 @@ impl Code {
     }
 
     /// The codes of the problems with a flow's data, in the order in which they are listed.
-    pub const DATA_PROBLEMS: [Code; 5] =
-        [Code::RecordsMissing, Code::RejectedWaiting, Code::ColumnEmpty, Code::NumbersSkipped, Code::Lagging];
+    pub const DATA_PROBLEMS: [Code; 6] = [
+        Code::RecordsMissing,
+        Code::RejectedWaiting,
+        Code::ColumnEmpty,
+        Code::NumbersSkipped,
+        Code::NumberingRestarted,
+        Code::Lagging,
+    ];
 
     /// Looks up a code by name, ignoring case: some programs write `COORD_STORE_REGRESSED` in lower case.
     pub fn named(name: &str) -> Option<Code> {

@@ -34,20 +34,60 @@ async fn the_records_after_a_position_that_is_far_ahead_are_not_dropped() {
     assert!(rejected_of(|id| if id == 20 { 1_000_000 } else { id }).await >= 400);
 }
 
+/// Runs a feed that sends 1 to 300, then `first` to 400 of `second_day` whatever position it is given, and then continues
+/// normally on a third connection.
+async fn after_resent_numbers(second_day: u64, first: u64) -> (Node, Upstream) {
+    let lines = |day: u64, numbers: RangeInclusive<u64>| {
+        String::from_iter(numbers.map(|seq| format!("{}\n", json!({ "day": day, "seq": seq }))))
+    };
+    let upstream = Upstream::start(move |mut client| match (client.position(), client.number) {
+        (_, 0) => _ = client.send(lines(1, 1..=300)),
+        (_, 1) => _ = client.send(lines(second_day, first..=400)),
+        (position, _) => client.send(lines(second_day, position + 1..=position + 100)).wait(),
+    });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+    node.until("the last record is reported", async || node.view().await["position"] == "500").await;
+    (node, upstream)
+}
+
+async fn warns_of_numbering(node: &Node) -> bool {
+    node.view().await["data_problems"].to_string().contains("numbering_restarted")
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_feed_that_resumes_gets_a_notice_if_it_restarts_its_counter_but_not_if_it_replays() {
-    for (second_day, kinds) in [(1, json!(null)), (2, json!("numbering_restarted"))] {
-        let lines = |day: u64, last: u64| {
-            String::from_iter((1..=last).map(|seq| format!("{}\n", json!({ "day": day, "seq": seq }))))
-        };
-        let upstream = Upstream::start(move |mut client| match (client.position(), client.number) {
-            (_, 0) => _ = client.send(lines(1, 300)),
-            _ => client.send(lines(second_day, 400)).wait(),
-        });
-        let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
-        node.until("the last record is reported", async || node.view().await["position"] == "400").await;
-        let view = node.view().await;
-        assert_eq!(view["problems"][0]["kind"], kinds, "{view}");
+async fn a_feed_that_resumes_and_restarts_its_counter_has_a_warning_until_the_flow_is_restarted() {
+    let (node, _upstream) = after_resent_numbers(2, 1).await;
+    assert!(warns_of_numbering(&node).await);
+
+    assert_eq!(node.cli("flow restart f").0, 0);
+    node.until("the flow continues", async || node.view().await["position"] == "600").await;
+    assert!(!warns_of_numbering(&node).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_feed_that_pauses_below_its_position_has_a_warning_until_the_last_stored_record_arrives() {
+    let (resume, resumed) = std::sync::mpsc::channel();
+    let resumed = std::sync::Mutex::new(resumed);
+    let upstream = Upstream::start(move |mut client| match (client.position(), client.number) {
+        (_, 0) => _ = client.send(records(1..=300)),
+        _ => {
+            client.send(records(1..=50));
+            resumed.lock().unwrap().recv().into_iter().for_each(|()| client.send(records(51..=301)).wait());
+        }
+    });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+    node.until("the flow warns", async || warns_of_numbering(&node).await).await;
+
+    resume.send(()).unwrap();
+    node.until("the warning ends", async || !warns_of_numbering(&node).await).await;
+    assert_eq!(node.rows("seq", 301).await.len(), 301);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replay_or_a_changed_copy_of_the_last_record_is_no_restart_of_the_counter() {
+    for (second_day, first) in [(1, 1), (2, 300)] {
+        let (node, _upstream) = after_resent_numbers(second_day, first).await;
+        assert!(!warns_of_numbering(&node).await, "{second_day}, {first}");
     }
 }
 

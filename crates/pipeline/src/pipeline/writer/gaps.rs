@@ -30,8 +30,7 @@ pub(in crate::pipeline) struct Recovery {
     /// Whether a live feed's first record is still to move `opened`.
     awaits_record: bool,
     first_commit: Option<Moment>,
-    /// Whether [`Writer::note_unproven_drops`] has found any.
-    has_unproven_drops: bool,
+    drops: UnprovenDrops,
     /// Fires when the source has stayed open long enough to end the gap without a record.
     timer: Option<BoxFuture<'static, ()>>,
     /// The number of positions that the ledger has received.
@@ -47,6 +46,14 @@ pub(in crate::pipeline) struct Recovery {
     /// Whether `takeover` can still change.
     awaits_takeover: bool,
     rereading: Option<Rereading>,
+}
+
+/// What has become of the drops that [`Writer::note_unproven_drops`] finds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum UnprovenDrops {
+    None,
+    Found,
+    Reported,
 }
 
 impl Writer {
@@ -107,7 +114,7 @@ impl Writer {
             opened: opened.at,
             awaits_record: !has_stayed_connected,
             first_commit: None,
-            has_unproven_drops: false,
+            drops: UnprovenDrops::None,
             timer,
             reported: 0,
             has_stayed_connected,
@@ -171,6 +178,7 @@ impl Writer {
         let timer = self.recovery.as_mut().and_then(|recovery| recovery.timer.as_mut());
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             let is_dropping = self.note_unproven_drops(parts);
+            self.check_numbering(!is_dropping, parts);
             self.confirm_connection(reader, parts);
             if let Some(recovery) = self.recovery.as_mut().filter(|_| is_dropping) {
                 recovery.timer = Some(parts.world.sleep(RECOVERY_PERIOD));
@@ -193,23 +201,30 @@ impl Writer {
             && self.intake.decoder.evidence().is_some_and(|evidence| evidence.has_fallen_back)
             && SourceFacts::of(&parts.spec) == SourceFacts::Resumes;
         if is_dropping {
-            (recovery.opened, recovery.has_unproven_drops) = (parts.world.now(), true);
+            (recovery.opened, recovery.drops) = (parts.world.now(), recovery.drops.max(UnprovenDrops::Found));
         }
         is_dropping
     }
 
-    /// Warns if the feed has passed the stored position after such drops, without sending the last stored record again.
-    fn warn_of_restarted_numbering(&mut self, parts: &Parts) {
+    /// Warns of such drops once the feed `has_paused`, or has passed the stored position. The warning ends if the last
+    /// stored record still arrives, because the feed was then replaying.
+    fn check_numbering(&mut self, has_paused: bool, parts: &Parts) {
         let Some((recovery, evidence)) = self.recovery.as_mut().zip(self.intake.decoder.evidence()) else { return };
-        if !evidence.positions.is_empty()
-            && std::mem::take(&mut recovery.has_unproven_drops)
-            && evidence.has_fallen_back
-        {
-            let detail = "after a reconnect, records up to the stored position were dropped as repeats, but the last \
-                stored record was not among them; if the feed has restarted its numbering, they are missing, so set \
-                `position.session`; run `tenure flow restart` to end this notice";
-            warn!(flow = %parts.grant.flow, "{detail}");
-            parts.gauge.set_problem(Code::NumberingRestarted, Some(detail));
+        let is_due = has_paused || !evidence.positions.is_empty();
+        let has_restarted = evidence.has_fallen_back && evidence.has_earlier_record;
+        match recovery.drops {
+            UnprovenDrops::Found if is_due && has_restarted && !parts.gauge.has_problem(Code::NumberingRestarted) => {
+                let detail = "after a reconnect, records below the stored position were dropped as repeats, but the last \
+                    stored record was not among them, so they may be missing";
+                warn!(flow = %parts.grant.flow, "{detail}");
+                parts.gauge.set_problem(Code::NumberingRestarted, Some(detail));
+                recovery.drops = UnprovenDrops::Reported;
+            }
+            UnprovenDrops::Reported if !has_restarted => {
+                parts.gauge.set_problem(Code::NumberingRestarted, None);
+                recovery.drops = UnprovenDrops::None;
+            }
+            UnprovenDrops::None | UnprovenDrops::Found | UnprovenDrops::Reported => (),
         }
     }
 
@@ -234,7 +249,7 @@ impl Writer {
     /// Ends the gap after a commit that stored rows or a position.
     pub(in crate::pipeline) fn note_progress(&mut self, now: Moment, reader: ReaderState, parts: &Parts) {
         self.note_unproven_drops(parts);
-        self.warn_of_restarted_numbering(parts);
+        self.check_numbering(false, parts);
         let Some(recovery) = &mut self.recovery else { return };
         let positions = self.intake.decoder.evidence().map_or(0, |evidence| evidence.positions.len());
         if recovery.first_commit.is_some() && positions == recovery.reported {
@@ -275,7 +290,7 @@ impl Writer {
             opened: self.since,
             awaits_record: false,
             first_commit: None,
-            has_unproven_drops: false,
+            drops: UnprovenDrops::None,
             timer,
             reported: 0,
             has_stayed_connected: false,
