@@ -174,9 +174,11 @@ async fn a_flow_uses_a_proxy_environment_variable_only_if_the_flow_document_name
     assert_eq!(header(request, "proxy-authorization"), Some("Basic bWU6bWFkZS11cC1wYXNzd29yZA=="));
     assert!(!node.log().contains("made-up-password"));
 
-    let restricted = document(json!({ "http": { "url": proxy.url("http"), "proxy": url, "reach": [] } }));
-    let refusal = node.api.put(&restricted).await.unwrap_err().to_string();
-    assert!(refusal.contains("`reach`") && !refusal.contains("made-up-password"), "{refusal}");
+    // A proxy does not lead around `reach`.
+    node.apply(&document(json!({ "http": { "url": upstream.url("http"), "proxy": url, "reach": [] } }))).await;
+    node.until("the flow fails", async || node.view().await["reason"]["code"] == "source_unreachable").await;
+    assert_eq!((upstream.connections(), proxy.requests().len()), (1, 1));
+    assert!(!node.view().await["reason"].to_string().contains("made-up-password"));
 }
 
 #[tokio::test]

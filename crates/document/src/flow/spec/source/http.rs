@@ -107,7 +107,8 @@ pub struct HttpSource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
     /// The URL of an HTTP or SOCKS5 proxy, such as `http://proxy.example.com:3128`, as a string or a secret.
-    /// With `reach`, the listed networks are reached without the proxy. Default: connect directly.
+    /// With `reach`, the listed networks are reached without the proxy. Tenure cannot check a name that only the proxy
+    /// resolves, so restrict the proxy too. Default: connect directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<Text>,
     /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
