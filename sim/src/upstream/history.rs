@@ -13,7 +13,7 @@ const PAGE_RECORDS: usize = 7;
 const LAG_MICROS: u64 = 1_500_000;
 /// One in this many requests fails.
 const FAILS_ONE_IN: u64 = 15;
-/// The history of a flow whose URL ends like this has only the records of the last [`SHORT_HISTORY_MICROS`].
+/// The history of a flow whose URL ends like this has only the records of the last `SHORT_HISTORY_MICROS`.
 pub const SHORT_HISTORY: &str = "&short";
 const SHORT_HISTORY_MICROS: u64 = 12_000_000;
 
