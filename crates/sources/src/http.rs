@@ -199,7 +199,7 @@ impl<'d> Get<'d> {
         let is_complete =
             header(CONTENT_LENGTH).is_some() || (is_polled || is_finite) && header(TRANSFER_ENCODING).is_some();
         let (end, place) =
-            (if is_complete { End::Record } else { End::Closed }, tenure_net::http::shown(&self.http.url));
+            (if is_complete { End::Record } else { End::Closed }, request::place(self.document, &self.http.url));
         let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
         let etag = if is_unchanged { self.etag } else { header(ETAG) };
         // The last page can gain a `Link` header while its body stays the same.
@@ -447,7 +447,7 @@ impl<'d> Get<'d> {
     }
 
     fn failed(&self, what: &str) -> Reason {
-        Reason::new(Code::SourceFailed, format!("{} {what}", tenure_net::http::shown(&self.http.url)))
+        Reason::new(Code::SourceFailed, format!("{} {what}", request::place(self.document, &self.http.url)))
     }
 }
 

@@ -16,7 +16,7 @@ use tenure_document::flow::{
 };
 use tenure_net::{
     error_response::HttpErrorResponse,
-    http::{HttpBody, HttpClient, RequestBody, Route, Timeouts, basic_auth, header_map, method, shown},
+    http::{HttpBody, HttpClient, RequestBody, Route, Timeouts, basic_auth, header_map, method},
     reach::Reach,
     redirect::{self, MAX_REDIRECTS, Referrer},
     tls::Files,
@@ -66,7 +66,7 @@ impl LoginCall<'_> {
         let (mut cookies, mut redirects) = (Cookies::default(), 0..MAX_REDIRECTS);
         let (head, body, is_in_headers) = loop {
             // The transcript masks the saved values only once it knows them, so it gets no headers.
-            report(Transmission::Request(&format!("{} {}", outgoing.method(), shown(&request.url))));
+            report(Transmission::Request(&format!("{} {}", outgoing.method(), self.place())));
             let (sent_to, sent_method) = (outgoing.uri().clone(), outgoing.method().clone());
             let sending = pool.send(outgoing, Some(Timeouts { connect: limit, response: limit }));
             let failed =
@@ -173,12 +173,16 @@ impl LoginCall<'_> {
                 ResponsePart::Header { header } => format!("has no header {header}"),
                 ResponsePart::Cookie { cookie } => format!("sets no cookie {cookie}"),
             };
-            format!("the response of {} {what}", shown(&self.request.url))
+            format!("the response of {} {what}", self.place())
         })
     }
 
+    fn place(&self) -> String {
+        request::place(self.document, &self.request.url)
+    }
+
     fn failed(&self, what: &str) -> Reason {
-        Reason::new(Code::SourceFailed, format!("the login request to {} {what}", shown(&self.request.url)))
+        Reason::new(Code::SourceFailed, format!("the login request to {} {what}", self.place()))
     }
 }
 

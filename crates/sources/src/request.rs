@@ -7,8 +7,9 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tenure_document::flow::{
     Reason,
     reason::Code,
-    spec::{Document, ITEM_SEPARATOR, Param, Text, fill, leading},
+    spec::{Document, ITEM_SEPARATOR, Param, Text, fill, leading, placeholders, server_part},
 };
+use tenure_net::http::shown;
 use tenure_pipeline::source::SourceSecrets;
 use tenure_system::percent;
 
@@ -93,6 +94,18 @@ pub(crate) fn address_of(document: &Document, url: &str, value: impl Fn(&str) ->
     address(&uri(document, url, value).ok()?)
 }
 
+/// Returns a URL with placeholders as error messages show it. Any API user can read those, so the query is omitted and
+/// the placeholders stay unfilled. If parameters that are not secrets choose the server, only that server is shown.
+pub(crate) fn place(document: &Document, url: &str) -> String {
+    let (template, plain) = (server_part(url), |name: &str| Some(document.params.get(name)?.plain()?.to_owned()));
+    let mut names = placeholders(template).peekable();
+    if names.peek().is_some() && names.all(|name| plain(name).is_some()) {
+        shown(server_part(&fill(template, plain)))
+    } else {
+        shown(url)
+    }
+}
+
 pub(crate) fn is_secure(uri: &Uri) -> bool {
     uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss") || scheme == "https")
 }
@@ -157,6 +170,23 @@ mod tests {
         ] {
             let requested = uri(&document, url, |_| Some(position.to_owned())).ok().map(|uri| uri.to_string());
             assert_eq!(requested.as_deref(), expected, "{url}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_server_that_a_parameter_chooses_unless_it_is_a_secret() {
+        let params = serde_json::json!({ "url": { "text": "wss://me:pw@h:1/k3y?t=k3y" }, "region": "eu",
+                                         "hidden": { "env": "URL" } });
+        let flow = serde_json::json!({ "id": "a", "params": params, "source": { "websocket": { "url": "{url}" } },
+                                       "codec": { "lines": {} }, "sink": { "stdout": {} } });
+        let document: Document = serde_json::from_value(flow).unwrap();
+        for (url, expected) in [
+            ("{url}?from={position|0}", "wss://h:1"),
+            ("wss://{region}.h/{hidden}", "wss://eu.h"),
+            ("wss://h/{region}?t=k3y", "wss://h/{region}"),
+            ("{hidden}/x", "{hidden}/x"),
+        ] {
+            assert_eq!(place(&document, url), expected);
         }
     }
 

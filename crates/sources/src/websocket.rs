@@ -20,7 +20,7 @@ use tenure_document::{
     id::FlowId,
 };
 use tenure_net::{
-    http::{DEFAULT_USER_AGENT, Route, basic_auth, shown},
+    http::{DEFAULT_USER_AGENT, Route, basic_auth},
     reach::Reach,
     redirect::{self, MAX_REDIRECTS},
     tls::{FeedStream, Files, Trust},
@@ -45,7 +45,7 @@ use crate::{
     placeholders::PlaceholderValues,
     read_to_end::ReadToEnd,
     reader_thread::SocketWatch,
-    request::{address, headers, is_secure, uri},
+    request::{address, headers, is_secure, place, uri},
 };
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
@@ -59,8 +59,7 @@ pub(crate) struct WebSocketTarget {
     uri: Uri,
     /// The server's address as `host:port`.
     pub(crate) address: String,
-    /// The URL as shown in error messages. It omits the query and leaves the placeholders unfilled. Both may contain
-    /// secrets, and any API user can read the error messages.
+    /// The URL as shown in error messages.
     place: Arc<str>,
     headers: Vec<(String, String)>,
     subprotocols: Vec<String>,
@@ -104,7 +103,7 @@ impl WebSocketTarget {
         Ok(WebSocketTarget {
             uri,
             address,
-            place: shown(&ws.url).into(),
+            place: place(document, &ws.url).into(),
             headers,
             subprotocols,
             flow: document.id.clone(),
