@@ -83,9 +83,11 @@ impl Symptom {
                 "messages lack the field of an `each` step, and have similar records in another field, which are not \
                  stored; check whether the upstream has renamed the field",
             ),
-            SymptomKind::Filtered => {
-                (Code::AllFiltered, "the codec has filtered out every record so far; check `where` and any `prefix`")
-            }
+            SymptomKind::Filtered => (
+                Code::AllFiltered,
+                "the codec has filtered out every record since the flow last started or moved; check `where` and any \
+                 `prefix`",
+            ),
         };
         Reason::new(kind, format!("{what}; the upstream sent: {}", self.sample))
     }
