@@ -22,8 +22,10 @@ const FEEDS: usize = 6;
 const RATE: f64 = 5.0;
 const OUTAGE_PERIOD: Duration = Duration::from_secs(25);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// How much later than the first node the others reach the database again.
-const LAG: Duration = TTL.saturating_mul(2);
+/// How much later than the first server the second one reaches the store again.
+const STORE_LAG: Duration = TTL.saturating_mul(2);
+/// How much later one node loses or regains the sink than another. After five seconds, the node would be unfit.
+const SINK_LAG: Duration = Duration::from_secs(2);
 
 const COMPOSE: &str = include_str!("../../../../../deploy/compose/compose.yaml");
 const ECS: &str = include_str!("../../../../../deploy/ecs/tenure.yaml");
@@ -118,12 +120,17 @@ async fn assert_healthy_for(live: &mut LiveBed, period: Duration) {
     }
 }
 
-/// Restores the routes of all nodes but the first after [`LAG`], and asserts that no feed was affected.
-async fn finish_late(live: &mut LiveBed, routes: &[Route], situation: &str) {
+/// Restores the route of the second server after [`STORE_LAG`]. That server has no session in the meantime, so it is not
+/// blamed for the sink's failure.
+async fn restore_late(live: &mut LiveBed, route: &Route) {
     live.bed.fleet.ready(0, TIMEOUT).await.expect("the first node is ready");
-    assert_healthy_for(live, LAG).await;
-    routes.iter().for_each(Route::restore);
-    assert_healthy_for(live, TTL).await;
+    assert_healthy_for(live, STORE_LAG).await;
+    route.restore();
+}
+
+/// Asserts that the nodes stay healthy after an outage, and that no feed was affected.
+async fn assert_unaffected(live: &mut LiveBed, situation: &str) {
+    assert_healthy_for(live, 2 * TTL).await;
     live.bed.even().await;
     live.finish(situation).await.assert_intact();
 }
@@ -138,9 +145,10 @@ async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_is_sto
         let ready = live.bed.fleet.api(node).call(Method::GET, "/readyz", None).await;
         assert!(ready.is_err(), "a deployment must not continue without the store");
     }
-    routes[1..].iter().for_each(Route::cut);
+    routes[1].cut();
     live.bed.postgres.start_again();
-    finish_late(&mut live, &routes, "store and sink stopped").await;
+    restore_late(&mut live, &routes[1]).await;
+    assert_unaffected(&mut live, "store and sink stopped").await;
     assert_eq!(holders(&mut live).await, before);
 }
 
@@ -151,7 +159,9 @@ async fn no_flow_moves_when_the_database_shared_by_the_store_and_the_sink_hangs(
     routes.iter().for_each(Route::hang);
     assert_healthy_for(&mut live, OUTAGE_PERIOD).await;
     routes[0].restore();
-    finish_late(&mut live, &routes, "store and sink hung").await;
+    routes[2].restore();
+    restore_late(&mut live, &routes[1]).await;
+    assert_unaffected(&mut live, "store and sink hung").await;
     assert_eq!(holders(&mut live).await, before);
 }
 
@@ -161,10 +171,14 @@ async fn no_flow_moves_when_all_nodes_lose_access_to_the_sink_one_after_another(
     let before = holders(&mut live).await;
     for route in routes.iter().rev() {
         route.cut();
-        assert_healthy_for(&mut live, LAG + TTL).await;
+        sleep(SINK_LAG).await;
     }
-    routes[0].restore();
-    finish_late(&mut live, &routes, "sink lost and regained node by node").await;
+    assert_healthy_for(&mut live, OUTAGE_PERIOD).await;
+    for route in &routes {
+        route.restore();
+        sleep(SINK_LAG).await;
+    }
+    assert_unaffected(&mut live, "sink lost and regained node by node").await;
     assert_eq!(holders(&mut live).await, before);
 }
 
