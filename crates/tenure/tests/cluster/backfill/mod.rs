@@ -101,7 +101,11 @@ async fn a_history_that_starts_too_late_leaves_the_gap_open_with_a_warning() {
         let has_warning = async || api.flow(&flow).await.unwrap()["problems"].to_string().contains("starts too late");
         until("the flow warns", LONG_TIMEOUT, has_warning).await;
     }
-    assert_eq!((number(&bed, UNFILLED).await, number(&bed, FILLED).await), (APIS.len() as i64, 0));
+    // A flow that reconnects during the outage can have further gaps.
+    let first_gaps =
+        "SELECT DISTINCT ON (flow) records FROM tenure_gaps WHERE records IS NOT NULL ORDER BY flow, started_at";
+    let unfilled = format!("SELECT count(*) FROM ({first_gaps}) AS gaps WHERE records IN ('missing', 'unknown')");
+    assert_eq!(number(&bed, &unfilled).await, APIS.len() as i64);
     let lost = number(&bed, "SELECT max(n) - min(n) + 1 - count(*) FROM trades WHERE flow = 'f0'").await;
     says(&mut bed, "flow history f0", 0, &format!("{lost} missing; backfill incomplete"));
     says(&mut bed, "flow backfill f0 --from 1 --to 50", 1, "starts too late");
