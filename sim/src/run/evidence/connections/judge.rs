@@ -101,14 +101,7 @@ impl Stage {
 
     /// Lets the flows finish switching to their renewed connections.
     pub(in super::super) fn await_renewals(&self) -> Option<()> {
-        let all_run = || {
-            self.cluster.look(|backend| {
-                let snapshot = backend.read_model.snapshot();
-                let mut flows = self.documents.iter().filter_map(|spec| snapshot.flow(backend.now(), &spec.id));
-                flows.all(|flow| flow.state == State::Running)
-            })
-        };
-        self.reaches(SWITCH_TIMEOUT, || all_run() == Some(true)).map(drop)
+        self.reaches(SWITCH_TIMEOUT, || self.is_running_everywhere()).map(drop)
     }
 
     fn observe(&self, id: &FlowId, is_idle: bool, seen: &mut Observations) {
