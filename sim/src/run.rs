@@ -261,9 +261,6 @@ impl Stage {
         if !self.until(peace.after(PEACE)) {
             return;
         }
-        if self.around.nodes_check_themselves && self.await_rebalancing().is_none() {
-            return;
-        }
         self.judge_running();
         if self.around.is_on_call {
             self.play_on_call(faults, &replays.unwrap_or_default(), dice);

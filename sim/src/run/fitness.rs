@@ -78,16 +78,6 @@ impl Stage {
         self.suspend_a_flow_without_a_place()
     }
 
-    /// Lets planned moves finish. A node's probation can end just before the check that the cluster is at rest, and the
-    /// node then gets its share of the flows.
-    pub(super) fn await_rebalancing(&self) -> Option<()> {
-        let is_stable = || self.cluster.all_agree(|backend| self.planned_moves(backend).is_none());
-        if is_stable() {
-            return Some(());
-        }
-        self.reaches(WATCH, || is_stable() && self.is_running_everywhere()).map(drop)
-    }
-
     fn lose_the_upstream(&self, dice: &mut Rng) -> Option<()> {
         let (machine, _) = self.pick_a_writer(dice)?;
         let (name, link) = (self.cluster.name(machine), (Place::Upstream, Place::Machine(machine)));
