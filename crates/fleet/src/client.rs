@@ -178,6 +178,13 @@ pub struct Applied {
     pub outcomes: Vec<Value>,
 }
 
+impl Applied {
+    /// Returns the outcome of the first flow that could not be applied.
+    pub fn first_failure(&self) -> Option<&Value> {
+        self.outcomes.iter().find(|outcome| !outcome["error"].is_null())
+    }
+}
+
 #[derive(Deserialize)]
 struct Flows {
     flows: Vec<FlowInfo>,

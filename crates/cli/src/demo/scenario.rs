@@ -183,7 +183,7 @@ impl Demo {
                 "{} of {} flows were rejected: {:?}",
                 applied.failed,
                 flows.len(),
-                applied.outcomes.first()
+                applied.first_failure()
             ));
         }
         self.show.event(&format!("applied {} flows that write to {}", flows.len(), self.database.display()));

@@ -121,7 +121,7 @@ impl Side {
         let mut documents: Vec<_> = (0..feeds).map(|feed| side.bed.document(feed)).collect();
         documents.iter_mut().for_each(|document| contestant.configure(document));
         let applied = side.bed.api().apply(&documents).await.expect("the flows are applied");
-        assert_eq!(applied.applied, feeds as u64, "some flows were not applied: {:?}", applied.outcomes.first());
+        assert_eq!(applied.applied, feeds as u64, "some flows were not applied: {:?}", applied.first_failure());
         side.bed.even().await;
         side
     }

@@ -99,8 +99,7 @@ impl Nodes {
             let response = api.call(Method::POST, "/v1/flows", Some(("application/x-ndjson", body))).await;
             let response = response.unwrap_or_else(|error| panic!("cannot apply the flows: {error}"));
             let applied: Applied = serde_json::from_str(&response).expect("a valid response");
-            let failure = applied.outcomes.iter().find(|outcome| !outcome["error"].is_null());
-            assert_eq!(applied.applied, flows as u64, "some flows were not applied: {failure:?}");
+            assert_eq!(applied.applied, flows as u64, "some flows were not applied: {:?}", applied.first_failure());
         }
         start
     }

@@ -253,7 +253,7 @@ async fn a_fleet_of_150_healthy_feeds_with_optional_fields_raises_no_warning() {
     let node = Node::start().await;
     let documents = Vec::from_iter((0..FEEDS).map(|feed| Feed(feed).document(&tcp, &websocket)));
     let applied = node.api.apply(&documents).await.expect("the flows are applied");
-    assert_eq!((applied.applied, applied.failed), (FEEDS as u64, 0), "{:?}", applied.outcomes.first());
+    assert_eq!((applied.applied, applied.failed), (FEEDS as u64, 0), "{:?}", applied.first_failure());
     let has_rows = async || node.select("count(DISTINCT feed)", "t") == [FEEDS.to_string()];
     node.until("every feed has stored rows", has_rows).await;
 

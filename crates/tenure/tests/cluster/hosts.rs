@@ -53,7 +53,7 @@ impl Hosts {
 
     async fn run(&self, node: usize, flows: &[Value]) {
         let applied = self.api(node).apply(flows).await.expect("the flows are applied");
-        assert_eq!((applied.applied, applied.failed), (flows.len() as u64, 0), "{:?}", applied.outcomes.first());
+        assert_eq!((applied.applied, applied.failed), (flows.len() as u64, 0), "{:?}", applied.first_failure());
     }
 
     fn sink(&self) -> Value {

@@ -185,7 +185,7 @@ impl Bed {
     pub(crate) async fn run_feeds(&mut self, feeds: std::ops::Range<usize>) {
         let flows: Vec<Value> = feeds.map(|feed| self.document(feed)).collect();
         let applied = self.api().apply(&flows).await.expect("the flows are applied");
-        assert_eq!((applied.applied, applied.failed), (flows.len() as u64, 0), "{:?}", applied.outcomes.first());
+        assert_eq!((applied.applied, applied.failed), (flows.len() as u64, 0), "{:?}", applied.first_failure());
         self.even().await;
     }
 

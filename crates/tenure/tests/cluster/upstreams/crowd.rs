@@ -109,7 +109,7 @@ async fn come_back(limit: Option<&str>, dir: &Path) -> u64 {
     };
     let documents: Vec<Value> = (0..flows).map(document).collect();
     let applied = bed.api().apply(&documents).await.expect("the flows are applied");
-    assert_eq!(applied.applied, flows, "{:?}", applied.outcomes.first());
+    assert_eq!(applied.applied, flows, "{:?}", applied.first_failure());
     host.all_open(flows).await;
     let api = bed.api();
     // Flows that are waiting because of the connection rate limit must report the reason `paced`.
