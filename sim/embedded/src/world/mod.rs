@@ -384,9 +384,9 @@ impl World {
 
     /// Returns whether the server was removed from the cluster, because it left or was unreachable for too long.
     fn is_out(&self, server: &Server) -> bool {
-        let member = self.member_of(server);
-        let history = self.recorder.history();
-        member.is_some_and(|member| history.councils.last().is_some_and(|council| !council.members.contains(&member)))
+        // A server can notice its removal before the next sample is taken.
+        let council = self.council().or_else(|| self.recorder.history().councils.last().cloned());
+        self.member_of(server).zip(council).is_some_and(|(member, council)| !council.members.contains(&member))
     }
 
     fn disk_of(&self, server: &Server) -> String {

@@ -14,13 +14,19 @@ impl World {
     }
 
     pub(super) fn look_at_the_council(&self) {
+        let council = self.council();
+        self.recorder.history().councils.extend(council);
+    }
+
+    /// Returns the leader's current view, if there is a leader.
+    pub(super) fn council(&self) -> Option<Council> {
         let leading = self.servers.iter().filter_map(Server::status).filter(|status| status.leader == Some(status.id));
-        let Some(status) = leading.max_by_key(|status| status.term) else { return };
+        let status = leading.max_by_key(|status| status.term)?;
         let ids = |members: &mut dyn Iterator<Item = &tenure_store_embedded::MemberStatus>| -> BTreeSet<u64> {
             members.map(|member| member.id).collect()
         };
         let running = self.servers.iter().filter(|server| server.is_running());
-        let council = Council {
+        Some(Council {
             at: self.truth.now(),
             leader: (status.term, status.id),
             has_quorum: status.has_quorum,
@@ -29,7 +35,6 @@ impl World {
             heard: ids(&mut status.members.iter().filter(|member| member.reachable == Some(true))),
             alive: running.filter_map(|server| self.member_of(server)).collect(),
             last_asked: self.is_somebody_asked().then(|| self.truth.now()).or(self.last_asked),
-        };
-        self.recorder.history().councils.push(council);
+        })
     }
 }
