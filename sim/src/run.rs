@@ -258,7 +258,7 @@ impl Stage {
         }
         self.judge_placing();
         self.stop_some();
-        if !self.until(peace.after(PEACE)) {
+        if self.await_rest(peace).is_none() {
             return;
         }
         self.judge_running();

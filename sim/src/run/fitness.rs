@@ -48,15 +48,15 @@ use tenure_node::{
     runtime::backend::ServerBackend,
 };
 
-use super::{flows::SINKS, scenes::sink_of, stage::Stage};
-use crate::net::Place;
+use super::{PEACE, flows::SINKS, scenes::sink_of, stage::Stage};
+use crate::{net::Place, time::Time};
 
 /// The seeds of these runs.
 pub const SEEDS: Range<u64> = 3_000_000..4_000_000;
 
 /// How long the simulator observes a state that must not change.
 const WATCH: Duration = Duration::from_secs(40);
-/// The time in which the flows must leave a node that has lost its route to the upstream.
+/// The time in which flows must move after a node has lost its route to the upstream, or its probation has ended.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a node stays away from an upstream after its first refusal.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(5 * 60);
@@ -76,6 +76,21 @@ impl Stage {
         self.ban_a_node(&mut dice)?;
         self.flap_a_link()?;
         self.suspend_a_flow_without_a_place()
+    }
+
+    /// Waits until the cluster must be at rest. A node whose probation ends just before that time gets [`MOVE_TIMEOUT`]
+    /// to receive its share of the flows.
+    pub(super) fn await_rest(&self, peace: Time) -> Option<()> {
+        let is_on_probation = |name: &NodeName| self.self_check(name).is_some_and(|it| it.is_on_probation);
+        self.until(peace.after(PEACE - MOVE_TIMEOUT)).then_some(())?;
+        let names = (0..self.cluster.len()).map(|machine| self.cluster.name(machine));
+        let on_probation = Vec::from_iter(names.filter(is_on_probation));
+        self.until(peace.after(PEACE)).then_some(())?;
+        if on_probation.iter().all(is_on_probation) {
+            return Some(());
+        }
+        let is_stable = || self.cluster.all_agree(|backend| self.planned_moves(backend).is_none());
+        self.reaches(MOVE_TIMEOUT, || is_stable() && self.is_running_everywhere()).map(drop)
     }
 
     fn lose_the_upstream(&self, dice: &mut Rng) -> Option<()> {

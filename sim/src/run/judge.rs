@@ -71,17 +71,22 @@ impl Stage {
         })
     }
 
+    /// Describes the moves that are planned according to this server, if there are any.
+    pub(super) fn planned_moves(&self, backend: &ServerBackend) -> Option<String> {
+        let snapshot = backend.read_model.snapshot();
+        let plan = preview(snapshot.records(), &Policy::default());
+        // Only the runs with live feeds carry parcels. In the others, a leftover keeps its flow from being rebalanced.
+        let is_pinned = |id: &FlowId| self.around.live.is_none() && snapshot.backlogs().of_flow(id).next().is_some();
+        let first = plan.moves.first().filter(|_| !plan.moves.iter().any(|it| is_pinned(&it.flow)))?;
+        Some(format!("{} moves are planned at rest; the first: {first:?}", plan.moves.len()))
+    }
+
     /// Checks that every flow is running, that no move is planned, and that no node is suspected.
     pub(super) fn judge_running(&self) {
         self.cluster.look_at_all(|backend| {
             let snapshot = backend.read_model.snapshot();
             let cluster_state = snapshot.records();
-            let plan = preview(cluster_state, &Policy::default());
-            // Only the runs with live feeds carry parcels. In the others, a leftover keeps its flow from being rebalanced.
-            let is_pinned =
-                |id: &FlowId| self.around.live.is_none() && snapshot.backlogs().of_flow(id).next().is_some();
-            if let Some(first) = plan.moves.first().filter(|_| !plan.moves.iter().any(|it| is_pinned(&it.flow))) {
-                let detail = format!("{} moves are planned at rest; the first: {first:?}", plan.moves.len());
+            if let Some(detail) = self.planned_moves(backend) {
                 self.accuse("plan_is_stable", detail);
             }
             for (name, _) in cluster_state.nodes.iter().filter(|(_, node)| node.value.suspected) {
