@@ -86,7 +86,7 @@ impl Stage {
         let names = (0..self.cluster.len()).map(|machine| self.cluster.name(machine));
         let on_probation = Vec::from_iter(names.filter(is_on_probation));
         self.until(peace.after(PEACE)).then_some(())?;
-        if on_probation.iter().all(is_on_probation) {
+        if on_probation.iter().all(is_on_probation) || !self.all_nodes(|node| !node.suspected) {
             return Some(());
         }
         let is_stable = || self.cluster.all_agree(|backend| self.planned_moves(backend).is_none());
