@@ -26,7 +26,10 @@ impl NodeMachine {
         state: &mut FlowConnections,
         holding: &mut Holding,
     ) -> bool {
-        self.update_warm_reader(review, state);
+        match &state.warm {
+            Some(warm) if needs_new_reader(&warm.order, &review.order) => self.close_warm_reader(review.flow, state),
+            Some(_) | None => self.update_warm_reader(review, state),
+        }
         let reader = self.flows.get(review.flow).and_then(|local| local.reader.as_ref());
         let is_outdated = reader.is_some_and(|reader| needs_new_reader(reader, &review.order));
         let is_edited = reader.is_some_and(|reader| reader.flow.document != review.order.flow.document);

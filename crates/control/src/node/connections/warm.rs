@@ -61,6 +61,12 @@ impl WarmReader {
         !(compared.is_mirrored || is_silent)
     }
 
+    /// True if a standby's connection is due for renewal, and has no records that the flow may need.
+    fn is_renewable(&self, review: &mut Review<'_>) -> bool {
+        let is_needed = matches!(self.link.compared.state, Comparison::Ahead | Comparison::Mixed);
+        (!self.link.has_had_records || review.order.may_discard() && !is_needed) && self.link.needs_renewal(review)
+    }
+
     pub(super) fn has_started(&self) -> bool {
         self.trying_since.is_some()
     }
@@ -103,12 +109,9 @@ impl NodeMachine {
         }
     }
 
-    /// Passes a new order on to the warm reader, or closes the reader if the order needs another connection.
+    /// Passes a new order on to the warm reader. The order must not need another connection.
     pub(super) fn update_warm_reader(&mut self, review: &Review<'_>, state: &mut FlowConnections) {
         let (Some(warm), order) = (&mut state.warm, &review.order) else { return };
-        if needs_new_reader(&warm.order, order) {
-            return self.close_warm_reader(review.flow, state);
-        }
         let has_changed =
             warm.order.flow.document != order.flow.document || warm.order.may_discard() != order.may_discard();
         warm.order = Arc::clone(order);
@@ -129,16 +132,19 @@ impl NodeMachine {
             let phase = if is_move { Phase::Held } else { assignment.phase.clone() };
             return Some(Assignment { phase, ..assignment.clone().with_second(None) });
         }
+        let with_state = |state| assignment.clone().with_second(Some(SecondReader { state, ..second.clone() }));
         let early_announcements = state.warm.as_ref().map_or(0, |warm| warm.link.early_announcements());
         // In any other phase, the flow may already depend on this connection, and can replace it after the takeover.
         if assignment.phase == Phase::Held {
-            self.update_warm_reader(review, state);
-            // The holder relies on a standby that the assignment shows as ready, so the store must be reachable.
-            let may_renew = |link: &Link| {
-                let is_needed = matches!(link.compared.state, Comparison::Ahead | Comparison::Mixed);
-                self.standing == Standing::Live && (!link.has_had_records || order.may_discard() && !is_needed)
-            };
-            if state.warm.as_ref().is_some_and(|warm| may_renew(&warm.link) && warm.link.needs_renewal(review)) {
+            let must_reconnect = state.warm.as_ref().is_some_and(|warm| {
+                needs_new_reader(&warm.order, &order) || self.standing == Standing::Live && warm.is_renewable(review)
+            });
+            if !must_reconnect {
+                self.update_warm_reader(review, state);
+            } else if second.is_ready() {
+                // A move that begins now would rely on this connection, so the assignment must change first.
+                return Some(with_state(SecondState::Connecting));
+            } else {
                 self.close_warm_reader(review.flow, state);
             }
         } else if state.warm.as_ref().is_some_and(|warm| warm.precedes(assignment)) {
@@ -164,7 +170,7 @@ impl NodeMachine {
             None => SecondState::Ready,
         };
         let has_changed = discriminant(&current) != discriminant(&second.state);
-        has_changed.then(|| assignment.clone().with_second(Some(SecondReader { state: current, ..second.clone() })))
+        has_changed.then(|| with_state(current))
     }
 
     /// Adopts the reader that this node had as the flow's second, now that it holds the flow. Returns the reader's link.
