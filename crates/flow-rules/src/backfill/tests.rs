@@ -288,8 +288,16 @@ fn an_incomplete_backfill_has_no_count_if_a_holder_has_ended_between_a_page_and_
 fn a_late_backlog_with_the_same_records_as_a_backfill_does_not_settle_the_rest() {
     let (position_before, last_position) = (Some("10".to_owned()), Some("40".to_owned()));
     let reader = Token::first(1, 1);
-    let late =
-        LateRecords { reader, arrived: 110_000, lines: 30, records: 30, filtered: 0, position_before, last_position };
+    let late = LateRecords {
+        reader,
+        arrived: 110_000,
+        lines: 30,
+        records: 30,
+        filtered: 0,
+        repeated: 0,
+        position_before,
+        last_position,
+    };
     let mut gaps = [filled(20)];
     GapEvent::EarlierBacklog(BacklogOutcome::Arrived(late)).revise(&mut gaps, 200_000);
     assert_eq!((gaps[0].records, gaps[0].missing), (Some(GapRecords::Missing), Some(20)));

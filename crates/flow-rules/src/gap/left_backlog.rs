@@ -43,6 +43,8 @@ pub struct LateRecords {
     pub records: u64,
     /// The number of filtered records, which may or may not have positions.
     pub filtered: u64,
+    /// The number of records that were dropped because they are already stored.
+    pub repeated: u64,
     /// The position that precedes the records, if it is known.
     pub position_before: Option<String>,
     /// The last position of the records, if they follow newer ones in the sink.
@@ -150,9 +152,9 @@ impl LateRecords {
         // A record that is rejected or lost may not move the position.
         let last = last.max(before.saturating_add(self.records.into()));
         let found = u64::try_from(last.min(size).saturating_sub(before.max(0))).ok()?;
-        // The records may start well after `position_before`, and the lines after the gap do not fill it.
-        let lines = self.lines.saturating_sub(u64::try_from(last.saturating_sub(size)).unwrap_or_default());
-        Some(found.min(lines.max(self.records.saturating_add(self.filtered))))
+        // The records may start well after `position_before`, and those after the gap do not fill it.
+        let all = self.lines.max(self.records.saturating_add(self.filtered).saturating_add(self.repeated));
+        Some(found.min(all.saturating_sub(u64::try_from(last.saturating_sub(size)).unwrap_or_default())))
     }
 }
 
@@ -242,8 +244,16 @@ mod tests {
     fn late(records: u64, positions: Option<(u64, u64)>) -> BacklogOutcome {
         let (position_before, last_position) = positions.map(|(a, b)| (a.to_string(), b.to_string())).unzip();
         let (reader, arrived) = (Token::first(1, 1), 210_000);
-        let late =
-            LateRecords { reader, arrived, lines: records, records, filtered: 0, position_before, last_position };
+        let late = LateRecords {
+            reader,
+            arrived,
+            lines: records,
+            records,
+            filtered: 0,
+            repeated: 0,
+            position_before,
+            last_position,
+        };
         BacklogOutcome::Arrived(late)
     }
 
@@ -261,8 +271,18 @@ mod tests {
     fn repeats_after_a_gap_do_not_count_as_its_records() {
         // The backlog has the records 17 to 21, and only the first is new.
         let BacklogOutcome::Arrived(late) = late(1, Some((12, 21))) else { unreachable!() };
-        let outcome = BacklogOutcome::Arrived(LateRecords { lines: 5, ..late });
-        assert_eq!(revised([gap(2, Missing, Some((12, 18)))], &[outcome]), (Missing, Some(4)));
+        for lines in [5, 1] {
+            let outcome = BacklogOutcome::Arrived(LateRecords { lines, repeated: 4, ..late.clone() });
+            assert_eq!(revised([gap(2, Missing, Some((12, 18)))], &[outcome]), (Missing, Some(4)));
+        }
+    }
+
+    #[test]
+    fn new_records_after_a_gap_do_not_count_as_its_records() {
+        let jump = || [gap(2, Missing, Some((174, 180)))];
+        // The backlogs start at the records 180 and 178.
+        assert_eq!(revised(jump(), &[late(9, Some((174, 188)))]), (Missing, Some(5)));
+        assert_eq!(revised(jump(), &[late(11, Some((174, 188)))]), (Missing, Some(3)));
     }
 
     #[test]

@@ -77,6 +77,7 @@ impl Holding {
             lines,
             records: counts.rows.saturating_add(counts.rejected).saturating_add(lost),
             filtered: counts.filtered,
+            repeated: counts.repeated,
             position_before: text(from),
             last_position: text(head).filter(|_| is_late),
         });
