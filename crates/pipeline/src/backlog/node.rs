@@ -158,9 +158,11 @@ impl Backlogs {
         let Some(flow) = self.known(flow) else { return 0 };
         let (mut flow, mut records, mut total) = (flow.lock(), 0_u64, 0_u64);
         for stretch in &mut flow.stretches {
-            records = records.saturating_add(stretch.size().records);
             // A feed that resumes keeps its position, so it can request these records again.
-            total = total.saturating_add(if stretch.is_requested() { 0 } else { stretch.unaccounted() });
+            if !stretch.is_requested() {
+                records = records.saturating_add(stretch.size().records);
+                total = total.saturating_add(stretch.unaccounted());
+            }
             stretch.state.dropped = 0;
             stretch.skip_to(stretch.state.end);
         }
