@@ -50,7 +50,7 @@ pub enum Effect {
         is_only_reader: bool,
     },
     /// Open a second connection to the flow's feed, which keeps its records in memory. If the flow's warm reader already
-    /// has this ID, only pass it the new order.
+    /// has this ID, only pass it the new order. If it has another ID, close its connection and keep its records.
     WarmUp {
         /// The flow whose feed is read.
         flow: FlowId,

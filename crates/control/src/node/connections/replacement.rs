@@ -27,7 +27,7 @@ impl NodeMachine {
         holding: &mut Holding,
     ) -> bool {
         match &state.warm {
-            Some(warm) if needs_new_reader(&warm.order, &review.order) => self.close_warm_reader(review.flow, state),
+            Some(warm) if needs_new_reader(&warm.order, &review.order) => self.supersede_warm_reader(review, state),
             Some(_) | None => self.update_warm_reader(review, state),
         }
         let reader = self.flows.get(review.flow).and_then(|local| local.reader.as_ref());

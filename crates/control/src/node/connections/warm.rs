@@ -7,7 +7,7 @@ use tenure_document::{
     id::FlowId,
     moment::Moment,
 };
-use tenure_flow_rules::continuity::{Comparison, Coverage, ReaderId};
+use tenure_flow_rules::continuity::{Comparison, Coverage, ReaderId, RepeatRule};
 
 use super::{
     super::{Effect, Local, NodeMachine, readers::needs_new_reader},
@@ -33,6 +33,8 @@ pub(super) struct WarmReader {
     /// Whether a connection has ended since the assignment last showed the reader as not ready. The holder may then have
     /// relied on that connection.
     has_unreported_loss: bool,
+    /// Whether the reader takes over the records of an earlier one, which stays connected until this one starts.
+    has_predecessor: bool,
 }
 
 impl WarmReader {
@@ -71,6 +73,11 @@ impl WarmReader {
         self.trying_since.is_some()
     }
 
+    /// True if the node's runtime has a warm reader for the flow.
+    fn exists(&self) -> bool {
+        self.has_started() || self.has_predecessor
+    }
+
     /// True if the reader belongs to an earlier assignment of the flow.
     pub(super) fn precedes(&self, assignment: &Assignment) -> bool {
         !self.order.assignment.token.same_owner(assignment.token)
@@ -89,7 +96,8 @@ impl NodeMachine {
         self.connections.last_reader += 1;
         let (mut link, order) = (Link::new(ReaderId(self.connections.last_reader)), Arc::clone(&review.order));
         link.early_predecessors = early_predecessors;
-        state.warm = Some(WarmReader { link, order, trying_since: None, has_unreported_loss: false });
+        state.warm =
+            Some(WarmReader { link, order, trying_since: None, has_unreported_loss: false, has_predecessor: false });
         self.rate_limit.enqueue(review.flow.clone());
     }
 
@@ -104,8 +112,23 @@ impl NodeMachine {
     }
 
     pub(super) fn close_warm_reader(&mut self, flow: &FlowId, state: &mut FlowConnections) {
-        if state.warm.take().is_some_and(|warm| warm.has_started()) {
+        if state.warm.take().is_some_and(|warm| warm.exists()) {
             self.out.push(Effect::CloseWarmReader(flow.clone()));
+        }
+    }
+
+    /// Ends a warm reader because the order needs another connection. The upstream may have sent some records only to
+    /// this reader, so the next one keeps them. That requires a key, because each connection may begin with a snapshot.
+    pub(super) fn supersede_warm_reader(&mut self, review: &Review<'_>, state: &mut FlowConnections) {
+        let Some(warm) = &state.warm else { return };
+        let (old, new) = (&warm.order.flow.document, &review.order.flow.document);
+        let can_keep =
+            RepeatRule::of(new) == RepeatRule::UniqueKey && (&old.codec, &old.params) == (&new.codec, &new.params);
+        if can_keep && warm.exists() && warm.may_have_own_records() {
+            self.open_warm_reader(review, state, warm.link.early_predecessors);
+            state.warm.iter_mut().for_each(|warm| warm.has_predecessor = true);
+        } else {
+            self.close_warm_reader(review.flow, state);
         }
     }
 

@@ -552,7 +552,9 @@ fn each(flows: &str) -> impl Iterator<Item = String> + use<> {
 /// no fence. The feed is finite and has no backlog, unless the flow's name starts with `live`, or with a mode of
 /// `continuity`.
 pub(super) fn record(flow: &str, strict: bool) -> Flow {
-    let sink = if strict { r#"{"stdout": {}}"# } else { r#"{"sqlite": {"path": "x.db", "table": "t"}}"# };
+    let key = if flow.contains("keyed") { r#", "on_conflict": "skip""# } else { "" };
+    let table = format!(r#"{{"sqlite": {{"path": "x.db", "table": "t"{key}}}}}"#);
+    let sink = if strict { r#"{"stdout": {}}"# } else { &table };
     let mode = ["overlap", "standby"].into_iter().find(|mode| flow.starts_with(mode));
     let renewal = if flow.ends_with("renewed") { r#", "renew_every": "20s""# } else { "" };
     let continuity = mode.map(|mode| format!(r#", "continuity": {{"mode": "{mode}"{renewal}}}"#)).unwrap_or_default();

@@ -28,7 +28,7 @@ use super::{
     events::{EventSender, ReaderHook, SharedHook},
     live::{Consumer, LiveReader, WarmUp},
     window::Window,
-    window_pool::{MAX_WARM_MEMORY_BYTES, WarmTotals, WindowPool},
+    window_pool::{MAX_WARM_MEMORY_BYTES, PooledWindow, WarmTotals, WindowPool},
 };
 use crate::{
     backlog::{Backlogs, HeldBacklog},
@@ -122,10 +122,12 @@ impl LiveFeeds {
             // The reader must set its timers again.
             return slot.waker.iter().for_each(Waker::wake_by_ref);
         }
-        self.close_warm_reader(flow);
         let sender = EventSender { hook: Arc::clone(&self.hook), flow: flow.clone(), reader };
-        let window = Window::new(&request.spec, request.validity.clone(), sender.clone(), world.now());
-        let window = self.windows.add(flow, window);
+        let inherited = self.disconnect_warm_reader(flow);
+        inherited.iter().for_each(|window| window.change(|window| window.pass_to(sender.clone())));
+        let window = inherited.unwrap_or_else(|| {
+            self.windows.add(flow, Window::new(&request.spec, request.validity.clone(), sender.clone(), world.now()))
+        });
         let slot = new_slot(Box::new(LiveReader::warm(request, window, sender, opener, world)));
         self.warm.lock().insert(flow.clone(), WarmSlot { reader, slot });
         self.windows.start_timer(world);
@@ -133,10 +135,16 @@ impl LiveFeeds {
 
     /// Closes a flow's warm reader, if it has one, and discards that reader's records.
     pub fn close_warm_reader(&self, flow: &FlowId) {
-        let Some(mut reader) = self.take_warm_reader(flow) else { return };
+        drop(self.disconnect_warm_reader(flow));
+    }
+
+    /// Closes a flow's warm reader, if it has one, and returns that reader's records.
+    fn disconnect_warm_reader(&self, flow: &FlowId) -> Option<PooledWindow> {
+        let mut reader = self.take_warm_reader(flow)?;
         if let Some(mut source) = reader.connection.source.take() {
             reader.world.spawn(Box::pin(poll_fn(move |cx| source.poll_close(cx))));
         }
+        reader.into_window()
     }
 
     /// Makes a flow's warm reader its ordinary reader, and everything that it has kept the flow's backlog. No earlier

@@ -183,6 +183,12 @@ impl Window {
         }
     }
 
+    /// Ends the open connection, and reports to the next warm reader from now on.
+    pub(super) fn pass_to(&mut self, sender: EventSender) {
+        self.disconnected("the flow was restarted or edited");
+        (self.sender, self.reported) = (sender, Compared::default());
+    }
+
     pub(super) fn append(&mut self, new: Appending, now: Moment) {
         let Some(KeptConnection { blocks, opened, .. }) = self.connections.back_mut() else { return };
         let mut batch = Batch::default();

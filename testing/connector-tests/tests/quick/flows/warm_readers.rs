@@ -286,6 +286,26 @@ async fn a_standby_stores_its_buffered_csv_records_when_it_takes_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_warm_reader_keeps_the_records_of_its_predecessor_unless_that_was_closed() {
+    for (is_closed, expected) in [(false, "1 2"), (true, "2")] {
+        let (node, upstream) = scripted(&document("overlap"));
+        node.warm_up(1, false).await;
+        upstream.send(0, &trade(1)).await;
+        if is_closed {
+            node.feeds.close_warm_reader(&node.spec.id);
+        }
+        node.warm_up(2, false).await;
+        upstream.send(1, &trade(2)).await;
+        assert_eq!(node.feeds.warm_totals().discarded_records, u64::from(is_closed));
+        assert!(upstream.connection(0).was_closed());
+        node.feeds.adopt(&held(0), Coverage::Overlapped);
+        node.run(0, 1).await;
+        advance(5000).await;
+        assert_eq!(node.sink.rows().join(" "), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_buffered_before_a_takeover_do_not_count_against_the_backlog_limit() {
     let upstream = Arc::new(ScriptedUpstream::default());
     let node = ReaderNode::new(&document("overlap"), upstream.clone(), 1000);
@@ -321,6 +341,7 @@ async fn a_disconnected_standby_reconnects_at_once_when_it_takes_over() {
 async fn a_standby_counts_the_possibly_unstored_records_that_it_discards() {
     let (node, upstream) = scripted(&document("standby"));
     for (index, may_discard) in [false, true].into_iter().enumerate() {
+        node.feeds.close_warm_reader(&node.spec.id);
         node.warm_up(index as u64, may_discard).await;
         upstream.send(index, &[trade(1), trade(2)].concat()).await;
     }

@@ -110,6 +110,11 @@ impl LiveReader {
         }
     }
 
+    /// Returns the records of a warm reader.
+    pub(in crate::pipeline::reader) fn into_window(self) -> Option<PooledWindow> {
+        if let Destination::Window(window) = self.appender { Some(window) } else { None }
+    }
+
     pub(super) fn is_warm(&self) -> bool {
         self.appender.window().is_some()
     }
