@@ -124,7 +124,8 @@ impl NodeMachine {
         let (old, new) = (&warm.order.flow.document, &review.order.flow.document);
         let can_keep =
             RepeatRule::of(new) == RepeatRule::UniqueKey && (&old.codec, &old.params) == (&new.codec, &new.params);
-        if can_keep && warm.exists() && warm.may_have_own_records() {
+        let has_connected = warm.link.is_open() || warm.link.has_had_records;
+        if can_keep && (warm.has_predecessor || has_connected && warm.may_have_own_records()) {
             self.open_warm_reader(review, state, warm.link.early_predecessors);
             state.warm.iter_mut().for_each(|warm| warm.has_predecessor = true);
         } else {
