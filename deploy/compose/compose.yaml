@@ -12,7 +12,7 @@ x-environment: &environment
   PG_URL: postgres://tenure:${POSTGRES_PASSWORD:?create .env as README.md describes}@postgres:5432/tenure
 
 x-node: &node
-  image: ${TENURE_IMAGE:-tenure:0.5.0}
+  image: ${TENURE_IMAGE:-tenure:0.6.0}
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]

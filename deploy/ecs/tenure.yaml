@@ -8,7 +8,7 @@ Parameters:
     Description: The ECR repository that has the image, in this account and region
   ImageTag:
     Type: String
-    Default: "0.5.0"
+    Default: "0.6.0"
     Description: The tag of the image
   CpuArchitecture:
     Type: String

@@ -2,6 +2,6 @@ apiVersion: v2
 name: tenure
 description: Keeps long-lived data feeds running on a cluster, each on exactly one node
 type: application
-version: 0.5.0
-appVersion: "0.5.0"
+version: 0.6.0
+appVersion: "0.6.0"
 kubeVersion: ">=1.26.0-0"
