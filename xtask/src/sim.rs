@@ -22,7 +22,7 @@ const SCENARIOS: [&str; 11] = [
     "database failovers",
 ];
 /// The further behaviours that are checked by the rules of the last scenario. They share the following seeds.
-const BEHAVIOURS: [&str; 17] = [
+const BEHAVIOURS: [&str; 18] = [
     "lost fences",
     "restarted numbering",
     "odd positions",
@@ -40,6 +40,7 @@ const BEHAVIOURS: [&str; 17] = [
     "repeated lines",
     "edits during an outage",
     "backfills",
+    "hang-ups during moves",
 ];
 const SEEDS_PER_BEHAVIOUR: u64 = 100_000;
 /// The numbers of scenarios in the simulators of the stores.

@@ -98,7 +98,7 @@ fn simulations_with_database_failovers_violate_no_invariant() {
 /// The seeds that end in 5 have packed commits.
 #[test]
 fn simulations_with_odd_upstreams_lost_fences_and_lost_nodes_violate_no_invariant() {
-    for first in (11_000_005..12_700_000).step_by(100_000) {
+    for first in (11_000_005..12_800_000).step_by(100_000) {
         passes(&["run", "--no-shrink", "--seeds", &format!("{first}..{}", first + size(1, 20))]);
     }
 }

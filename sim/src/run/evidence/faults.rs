@@ -7,7 +7,10 @@ use tenure_document::moment::Rng;
 use super::{Behaviour, Failover, SINKS};
 use crate::{
     fault::{Fault, What},
-    run::live::{SERVERS, WORKERS},
+    run::{
+        continuity::DEFAULT_SETTLE,
+        live::{SERVERS, WORKERS},
+    },
     time::Time,
 };
 
@@ -47,6 +50,7 @@ pub(in crate::run) fn faults(behaviour: Behaviour, rng: &mut Rng, start: Time) -
             plan.replace_nodes();
         }),
         Behaviour::Backfills => (0..3).for_each(|_| plan.disturbed_backfill(behaviour.flows())),
+        Behaviour::HangsUpDuringMove => (0..3).for_each(|_| plan.hang_up_during_moves(behaviour.flows())),
         Behaviour::Connections(behaviour) => plan.connections(behaviour),
     }
     plan.faults
@@ -104,6 +108,24 @@ impl Plan<'_> {
             _ => self.add(Duration::ZERO, What::Restart(flow)),
         }
         self.wait(12, 30);
+    }
+
+    /// Moves the flows, and closes all connections at any time until their overlaps have ended.
+    fn hang_up_during_moves(&mut self, flows: usize) {
+        for flow in 0..flows {
+            let machine = self.rng.below((SERVERS + WORKERS) as u64) as usize;
+            self.add(Duration::ZERO, What::Move(flow, machine));
+        }
+        let latest = [0, 1, DEFAULT_SETTLE.as_secs() + 3][self.rng.below(3) as usize];
+        self.wait(0, latest);
+        let delay = self.seconds(1, 5);
+        match self.rng.below(4) {
+            0 => (),
+            1 => self.on_each_sink(delay, What::SinkDown),
+            _ => self.add(delay, What::StoreDown),
+        }
+        (0..SERVERS + WORKERS).for_each(|machine| self.add(Duration::ZERO, What::HangUpOn(machine)));
+        self.wait(35, 45);
     }
 
     fn replace_nodes(&mut self) {

@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tenure_document::id::FlowId;
 use tenure_flow_rules::gap::{Gap, GapRecords, SinkTime, reasons};
 
-use super::{Behaviour, Failover};
+use super::{Behaviour, Failover, hang_ups::HangUps};
 use crate::{
     event::Event,
     fault::{Fault, What},
@@ -69,9 +69,10 @@ impl Stage {
         let survived_at = failover.filter(|_| is_survivable).map(|fault| fault.at.on_sink_clock());
         let lost_tables = faults.iter().find(|fault| matches!(fault.what, What::SinkLosesTables(_)));
         let times = (survived_at, lost_tables.map(|fault| fault.at.on_sink_clock()));
+        let hang_ups = HangUps::of(behaviour, faults);
         for spec in &self.documents {
             let (id, feed) = (&spec.id, self.around.upstream.feed(&spec.id)?);
-            self.report(id, self.broken_rules(live, id, feed, times));
+            self.report(id, self.broken_rules(live, id, feed, times, &hang_ups));
             if spec.backfill.as_ref().is_some_and(|backfill| !backfill.http.url.ends_with(SHORT_HISTORY)) {
                 self.report(id, vec![("backfills_are_complete", self.unfilled(live, id, feed))]);
             }
@@ -125,8 +126,10 @@ impl Stage {
         id: &FlowId,
         feed: Feed,
         (survived_at, fence_lost_at): (Option<SinkTime>, Option<SinkTime>),
+        hang_ups: &HangUps,
     ) -> Vec<(&'static str, Option<String>)> {
-        let ((account, missing), gaps) = (self.outcome(live, id, feed), self.ledger(id));
+        let ((account, missing), mut gaps) = (self.outcome(live, id, feed), self.ledger(id));
+        gaps.iter_mut().for_each(|gap| hang_ups.correct_start(gap));
         let record = |number| MissingRecord {
             number,
             produced_at: feed.comes_at(number).on_sink_clock(),
@@ -136,8 +139,11 @@ impl Stage {
         let (stored, rejected) = (account.stored.len(), account.rejected.len());
         self.around.history.note(format!("{id}: {stored} stored, {rejected} rejected, {} missing", missing.len()));
 
-        let was_received =
-            |record: MissingRecord| live.was_delivered(id, record.number) && !record.may_be_dropped_by_order(feed);
+        let was_received = |record: MissingRecord| {
+            live.was_delivered(id, record.number)
+                && !record.may_be_dropped_by_order(feed)
+                && !hang_ups.is_near(record.produced_at)
+        };
         let is_in = |record: MissingRecord, verdict| {
             gaps.iter().any(|gap| gap.records == Some(verdict) && record.may_be_in(gap))
         };
@@ -161,7 +167,7 @@ impl Stage {
             ("missing_records_are_in_gaps", describe("and no gap reports them", &|record| !is_reported(record))),
             ("missing_records_are_in_gaps", describe("and their gap is not `missing`", &is_uncounted)),
             ("complete_gaps_lack_nothing", describe("although their gap is complete", &is_hidden)),
-            ("alarms_are_true", false_alarm(&gaps, missing.len() as u64)),
+            ("alarms_are_true", false_alarm(&gaps, missing.len() as u64 + hang_ups.count())),
             ("alarms_are_true", survived_at.and_then(|at| needless_doubt(&gaps, at))),
             ("duplicates_are_reported", account.duplicate(|n| has_warning || was_in_doubt(n))),
         ]

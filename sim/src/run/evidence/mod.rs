@@ -6,7 +6,7 @@
 //! document: see `FlowKind`. The first million seeds have database failovers. Each further `Behaviour` has 100,000
 //! seeds, in the order of their declaration. If the seed ends in 5 to 9, the flows pack their commits. The
 //! module `connections` has the behaviours from seed 11,700,000 on, which test `continuity`. The flows have
-//! `backfill` from seed 12,600,000 on.
+//! `backfill` from seed 12,600,000 on, and the upstream hangs up during moves from seed 12,700,000 on.
 //!
 //! # What is not simulated
 //!
@@ -16,6 +16,7 @@
 
 mod connections;
 mod faults;
+mod hang_ups;
 mod judge;
 
 use std::{ops::Range, time::Duration};
@@ -35,7 +36,7 @@ use crate::{
 };
 
 /// The seeds of these runs.
-pub const SEEDS: Range<u64> = 10_000_000..12_700_000;
+pub const SEEDS: Range<u64> = 10_000_000..12_800_000;
 const END_OF_FAILOVERS: u64 = 11_000_000;
 const SEEDS_PER_BEHAVIOUR: u64 = 100_000;
 
@@ -65,6 +66,9 @@ pub(super) enum Behaviour {
     Connections(ConnectionBehaviour),
     /// The flows have `backfill`. The upstream has outages, while nodes die and the databases fail over.
     Backfills,
+    /// The upstream closes both connections of each flow while the flow moves. The store or the databases may delay the
+    /// handover.
+    HangsUpDuringMove,
 }
 
 /// The circumstances of a database failover. The last digit of the seed selects them.
@@ -99,6 +103,12 @@ enum FlowKind {
     Keyed,
     /// A live feed with `order: increasing` and a standby.
     Standby,
+    /// The same, but the feed has a record only every few seconds.
+    SlowStandby,
+    /// A live feed with `order: increasing`, a standby and a backfill, as in the demo.
+    BackfilledStandby,
+    /// A live feed with `order: increasing` and the mode `overlap`.
+    Overlap,
     /// The flow sends its position, and the upstream replays only [`REPLAY_LIMIT`].
     LimitedReplay,
     /// The flow sends its position, and the upstream ignores it.
@@ -134,7 +144,7 @@ impl Behaviour {
         let mut all = others
             .into_iter()
             .chain(ConnectionBehaviour::all(seed).map(Behaviour::Connections))
-            .chain([Behaviour::Backfills]);
+            .chain([Behaviour::Backfills, Behaviour::HangsUpDuringMove]);
         all.nth((offset / SEEDS_PER_BEHAVIOUR) as usize)
     }
 
@@ -149,6 +159,7 @@ impl Behaviour {
                 Backfilled("millis", "backward"),
                 ShortHistory,
             ],
+            Behaviour::HangsUpDuringMove => &[Standby, SlowStandby, BackfilledStandby, BackfilledStandby, Overlap],
             Behaviour::ShortReplay => &[LimitedReplay, LimitedReplay, IgnoredPosition, IgnoredPosition],
             // A closed connection would move a flow with a standby, and its next holder has no copies of the commits.
             Behaviour::LosesCommits(Failover::LosesGaps) => {
@@ -218,6 +229,7 @@ pub(super) fn flow(seed: u64, behaviour: Behaviour, n: usize, rng: &mut Rng) -> 
     }
     let history = match kind {
         FlowKind::Backfilled(by, direction) => Some((by, direction, "")),
+        FlowKind::BackfilledStandby => Some(("position", "forward", "")),
         FlowKind::ShortHistory => Some(("position", "forward", SHORT_HISTORY)),
         _ => None,
     };
@@ -232,11 +244,17 @@ pub(super) fn flow(seed: u64, behaviour: Behaviour, n: usize, rng: &mut Rng) -> 
     if seed % 10 >= 5 {
         flow["sink"]["postgres"]["commits"] = json!("packed");
     }
-    let broadcast = (kind == FlowKind::Standby).then(|| {
-        flow["continuity"] = json!({ "mode": "standby" });
+    let mode = match kind {
+        FlowKind::Standby | FlowKind::SlowStandby | FlowKind::BackfilledStandby => Some("standby"),
+        FlowKind::Overlap => Some("overlap"),
+        _ => None,
+    };
+    let broadcast = mode.map(|mode| {
+        flow["continuity"] = json!({ "mode": mode });
         Broadcast::MIRRORED
     });
-    let every = if kind == FlowKind::SlowlyResumes { 3_000 + rng.below(3_000) } else { 300 + rng.below(500) };
+    let is_slow = matches!(kind, FlowKind::SlowlyResumes | FlowKind::SlowStandby);
+    let every = if is_slow { 3_000 + rng.below(3_000) } else { 300 + rng.below(500) };
     let feed = Feed {
         class,
         numbering,
