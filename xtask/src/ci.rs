@@ -10,7 +10,7 @@ use crate::{
     gate::Tier,
     install, lint,
     programs::Programs,
-    sim,
+    scripts, sim,
     steps::{self, Failed},
     tiers::{BACKGROUND_NICENESS, Selection, Suite},
 };
@@ -127,7 +127,7 @@ fn run(selection: &Selection, parts: &[Part], left_out: &mut Vec<String>) -> Res
     let (quick, (files, slow)) = both(
         || step(Part::Quick, &|| binaries::cargo_test(selection.tier)),
         || {
-            let files = step(Part::Lint, &|| steps::all([lint::format(), deploy::check()]));
+            let files = step(Part::Lint, &|| steps::all([lint::format(), scripts::check(), deploy::check()]));
             (files, build(Part::Slow, Suite::Slow, low))
         },
     );

@@ -25,6 +25,7 @@ mod pelicanfs;
 mod programs;
 mod pypi;
 mod released;
+mod scripts;
 mod sim;
 mod sinks;
 mod steps;
@@ -45,7 +46,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --install        install missing Debian packages instead of only naming them
       --full           also run the tests that xtask/full-tier.toml lists, and those with older releases
       --long           like --full, with the largest tests at their full size
-  cargo xtask lint     check formatting, clippy and documentation; changes nothing
+  cargo xtask lint     check formatting, scripts, clippy and documentation; changes nothing
+  cargo xtask scripts  check only the scripts, with ruff, mypy, ESLint, tsc and ShellCheck
   cargo xtask ci       the gate that every change must pass: the parts quick, lint, cluster, slow and simulators, or
                        those named
       --install        as above
@@ -146,7 +148,8 @@ fn main() -> ExitCode {
             Ok(())
         }
         "test" => ci::test(&rest, &mut left_out),
-        "lint" => steps::all([lint::format(), lint::clippy(0), lint::documentation(0)]),
+        "lint" => steps::all([lint::format(), scripts::check(), lint::clippy(0), lint::documentation(0)]),
+        "scripts" => scripts::check(),
         "ci" => ci::ci(&rest, &mut left_out),
         "sim" => sim::run(first.unwrap_or("0..200")),
         "bugs" if has("--check") => bank::check(),
