@@ -203,7 +203,7 @@ mod tests {
             state.absorb(fact);
             assert_eq!(refusal(&state, Release::PREVIOUS), expected);
             assert_eq!(refusal(&state, Release::current()), None);
-            assert_eq!(refusal(&state, Release(0, 3, 0)), Some(Refusal::TooOld));
+            assert_eq!(refusal(&state, Release(0, 4, 0)), Some(Refusal::TooOld));
         }
     }
 

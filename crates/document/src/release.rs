@@ -21,45 +21,16 @@ use crate::{
 };
 
 /// The additions to flow documents that do not belong to one source, codec or sink.
-const ADDED: Additions = &[
-    ("params.*.[]", Release(0, 5, 0)),
-    ("params.*.oauth2.refresh_token", Release(0, 5, 0)),
-    ("params.*.time", Release(0, 5, 0)),
-    ("backfill", Release(0, 5, 0)),
-    ("supervision.max_rate", Release(0, 5, 0)),
-    ("continuity.repeats", Release(0, 5, 0)),
-    ("continuity.settle", Release(0, 5, 0)),
-    ("sink.*.columns.*.meta and at", Release(0, 5, 0)),
-    ("sink.*.*.[].columns.*.meta and at", Release(0, 5, 0)),
-    ("sink.*.fields.*.meta and at", Release(0, 5, 0)),
-    ("sink.*.*.[].fields.*.meta and at", Release(0, 5, 0)),
-    ("sink.*.columns.*.expr", Release(0, 5, 0)),
-    ("sink.*.*.[].columns.*.expr", Release(0, 5, 0)),
-    ("sink.*.fields.*.expr", Release(0, 5, 0)),
-    ("sink.*.*.[].fields.*.expr", Release(0, 5, 0)),
-    ("sink.*.columns.*.with", Release(0, 5, 0)),
-    ("sink.*.*.[].columns.*.with", Release(0, 5, 0)),
-    ("sink.*.fields.*.with", Release(0, 5, 0)),
-    ("sink.*.*.[].fields.*.with", Release(0, 5, 0)),
-    ("sink.*.newer_by with continuity without codec.*.position.order", Release(0, 5, 0)),
-    ("sink.*.*.[].newer_by with continuity without codec.*.position.order", Release(0, 5, 0)),
-    ("continuity with source.*.answers.[].then.store", Release(0, 5, 0)),
-];
+const ADDED: Additions = &[];
 
 /// The additions to the fields of a catalog document itself. Its templates are checked like flow documents.
-pub const ADDED_TO_CATALOGS: Additions = &[
-    ("each", Release(0, 5, 0)),
-    ("from.http.next", Release(0, 5, 0)),
-    ("guard", Release(0, 5, 0)),
-    ("split", Release(0, 5, 0)),
-    ("templates", Release(0, 5, 0)),
-];
+pub const ADDED_TO_CATALOGS: Additions = &[];
 
 /// All [additions](Additions) to flow documents, oldest first. Each connector lists its own.
 pub static LATER: LazyLock<Vec<(&str, Release)>> = LazyLock::new(|| {
     let connectors = [Source::ALL, Codec::ALL, Sink::ALL].into_iter().flatten().map(|info| info.added);
     let mut all: Vec<_> = connectors.chain([ADDED]).flatten().copied().collect();
-    all.sort_by_key(|(place, since)| (*since, place.contains(" with "), *place));
+    all.sort_by_key(|(place, since)| (*since, *place));
     all
 });
 
@@ -104,12 +75,6 @@ pub fn unread_catalog_among<'n>(
     unread_among(ADDED_TO_CATALOGS, document, nodes.iter().copied()).or_else(in_templates)
 }
 
-/// Returns the oldest release that can read the entire document. As a shortcut, returns `Release::default()` if the
-/// document uses nothing newer than the release `known`.
-pub fn needed(document: &Document, known: Release) -> Release {
-    needed_among(&LATER, document, known)
-}
-
 /// Like [`unread`], for the given `additions`, and for either a document or a template.
 fn unread_among<'n>(
     additions: Additions,
@@ -123,7 +88,8 @@ fn unread_among<'n>(
     Some(Unread { place, since, nodes: older.map(|(node, version, _)| (node.clone(), version.to_owned())).collect() })
 }
 
-/// Like [`needed`], for the given `additions`.
+/// Returns the oldest release that can read the entire document, given the `additions`. As a shortcut, returns
+/// `Release::default()` if the document uses nothing newer than the release `known`.
 pub fn needed_among(additions: Additions, document: &Document, known: Release) -> Release {
     used(additions, document, known).into_iter().map(|(_, since)| since).max().unwrap_or_default()
 }
@@ -135,32 +101,19 @@ fn used(additions: Additions, document: &impl Serialize, known: Release) -> Vec<
     if !places.is_empty() {
         // A document is plain data with string keys, so serialising it to memory cannot fail.
         let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
-        places.retain(|(place, _)| is_used(&json, place));
+        places.retain(|(place, _)| is_there(&json, place));
     }
     places
 }
 
 /// True if a document or a template uses the addition `place`.
-fn is_used(json: &Value, place: &str) -> bool {
-    let (present, absent) = place.split_once(" without ").map_or((place, None), |(all, none)| (all, Some(none)));
-    present.split(" with ").all(|place| is_there(json, place)) && !absent.is_some_and(|place| is_there(json, place))
-}
-
 fn is_there(value: &Value, place: &str) -> bool {
-    let parts = place.split_once('.').filter(|_| !place.starts_with('~'));
-    let (key, rest) = parts.map_or((place, None), |(key, rest)| (key, Some(rest)));
+    let (key, rest) = place.split_once('.').map_or((place, None), |(key, rest)| (key, Some(rest)));
     let goes_on = |inner: &Value| rest.is_none_or(|rest| is_there(inner, rest));
     match value {
-        // This stands for any depth, and also matches the keys of a mapping.
-        Value::Object(map) if key == "**" => {
-            map.iter().any(|(key, inner)| goes_on(&Value::from(key.as_str())) || is_there(inner, place))
-        }
-        Value::Array(items) if key == "**" => items.iter().any(|inner| is_there(inner, place)),
-        _ if key == "**" => goes_on(value),
         Value::Object(map) if key == "*" => map.values().any(goes_on),
-        Value::Object(map) if key.contains(" and ") => key.split(" and ").all(|key| map.contains_key(key)),
         Value::Object(map) => map.get(key).is_some_and(goes_on),
-        Value::String(text) => rest.is_none() && key.strip_prefix('~').map_or(text == key, |part| text.contains(part)),
+        Value::String(text) => rest.is_none() && text == key,
         Value::Array(items) => key == "[]" && (rest.is_none() || items.iter().any(goes_on)),
         Value::Null | Value::Bool(_) | Value::Number(_) => false,
     }
@@ -175,11 +128,7 @@ impl fmt::Display for Unread {
             write!(f, " and {} more", self.nodes.len() - MAX_LISTED_NODES)?;
         }
         let place = self.place.trim_end_matches(".[]").replace(".[]", "[]");
-        match place.split_once(".~") {
-            Some((place, text)) => write!(f, " cannot read {text:?} in {place}")?,
-            None => write!(f, " cannot read {place}")?,
-        }
-        write!(f, ", which was added in release {}", self.since)
+        write!(f, " cannot read {place}, which was added in release {}", self.since)
     }
 }
 
@@ -193,9 +142,8 @@ mod tests {
     const ADDITIONS: Additions = &[
         ("sink.sqlite.on_conflict", Release(1, 2, 0)),
         ("sink.sqlite.empty_as_null", Release(1, 2, 0)),
-        ("sink.*.columns.*.type.~[", Release(1, 3, 0)),
+        ("sink.*.columns.*.type.jsonb", Release(1, 3, 0)),
         ("source.tcp.answers.[].then", Release(1, 3, 0)),
-        ("source.finite with source.http", Release(1, 3, 0)),
     ];
 
     fn document(sink: Value) -> Document {
@@ -227,8 +175,8 @@ mod tests {
     #[test]
     fn a_new_value_of_an_old_field_is_refused() {
         let typed = |name: &str| sqlite(json!({ "columns": { "d": { "at": "/d", "type": name } } }));
-        let message = refused(&typed("text[]"), &["1.2.0"]).unwrap();
-        assert!(message.contains(r#"cannot read "[" in sink.*.columns.*.type,"#), "{message}");
+        let message = refused(&typed("jsonb"), &["1.2.0"]).unwrap();
+        assert!(message.contains("cannot read sink.*.columns.*.type.jsonb,"), "{message}");
         assert_eq!(refused(&typed("text"), &["1.2.0"]), None);
     }
 
@@ -244,16 +192,6 @@ mod tests {
         let refusal = |answers: Value| refusal_of_source(json!({ "tcp": { "address": "h:1", "answers": answers } }));
         assert!(refusal(json!([old, new])).unwrap().contains("cannot read source.tcp.answers[].then,"));
         assert_eq!(refusal(json!([old])), None);
-    }
-
-    #[test]
-    fn a_new_combination_is_refused_only_if_both_fields_are_used() {
-        assert_eq!(
-            refusal_of_source(json!({ "http": { "url": "http://h" }, "finite": true })).unwrap(),
-            "n1 (release 1.2.0) cannot read source.finite with source.http, which was added in release 1.3.0"
-        );
-        assert_eq!(refusal_of_source(json!({ "http": { "url": "http://h" } })), None);
-        assert_eq!(refusal_of_source(json!({ "exec": { "name": "x" }, "finite": true })), None);
     }
 
     #[test]
@@ -293,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_document_requires_the_release_that_introduced_its_newest_field() {
-        let both = sqlite(json!({ "on_conflict": "skip", "columns": { "d": { "at": "/d", "type": "text[]" } } }));
+        let both = sqlite(json!({ "on_conflict": "skip", "columns": { "d": { "at": "/d", "type": "jsonb" } } }));
         assert_eq!(needed_among(ADDITIONS, &both, Release::default()), Release(1, 3, 0));
         assert_eq!(needed_among(ADDITIONS, &both, Release(1, 3, 0)), Release::default());
         assert_eq!(needed_among(ADDITIONS, &sqlite(json!({})), Release::default()), Release::default());
@@ -317,27 +255,6 @@ mod tests {
         }
         for absent in ["sink.postgres", "path", "sink.sqlite.path.x", "codec.ndjson.position./seq.x", "sink.*.*.at"] {
             assert!(!has(absent), "{absent}");
-        }
-    }
-
-    #[test]
-    fn a_list_parameter_needs_release_0_5() {
-        let mut flow = sqlite(json!({}));
-        flow.params = serde_json::from_value(json!({ "symbols": ["a"] })).unwrap();
-        assert_eq!(needed(&flow, Release(0, 4, 0)), Release(0, 5, 0));
-        flow.params = serde_json::from_value(json!({ "symbols": "[a]" })).unwrap();
-        assert_eq!(needed(&flow, Release(0, 4, 0)), Release::default());
-    }
-
-    #[test]
-    fn the_new_fields_of_a_catalog_are_refused_beside_release_0_4() {
-        let node = NodeName::new("n1").unwrap();
-        let split = json!({ "param": "s", "max": 1 });
-        for (field, value) in [("each", json!("/feeds")), ("split", split), ("templates", json!([{ "flow": {} }]))] {
-            let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": {}, field: value });
-            let catalog: CatalogDocument = serde_json::from_value(catalog).unwrap();
-            let place = |version| unread_catalog(&catalog, [(&node, version)].into_iter()).map(|it| it.place);
-            assert_eq!([place("0.4.0"), place("0.5.0")], [Some(field), None]);
         }
     }
 

@@ -11,14 +11,14 @@ pub struct Release(pub u16, pub u16, pub u16);
 
 impl Release {
     /// The oldest release whose nodes work in one cluster with this build.
-    pub const PREVIOUS: Release = Release(0, 4, 0);
+    pub const PREVIOUS: Release = Release(0, 5, 0);
 
     /// Returns the release of this build.
     pub fn current() -> Release {
         Release::of(env!("CARGO_PKG_VERSION"))
     }
 
-    /// Parses the version in a node's record. A pre-release or build suffix is ignored, so `0.3.0-rc1` is 0.3.0.
+    /// Parses the version in a node's record. A pre-release or build suffix is ignored, so `1.2.0-rc1` is 1.2.0.
     ///
     /// A malformed version counts as the oldest release. Underestimating a node only delays the use of a new field,
     /// whereas overestimating it stops a flow.

@@ -5,10 +5,8 @@ use crate::version::Release;
 /// The additions to flow documents that the previous release cannot read, each with the release that introduced it.
 ///
 /// Each entry is a path of keys in the document's JSON form. `*` matches any key. If the field is old and only a value
-/// is new, the last part of the path describes the value. `[]` matches a list, and `~TEXT` matches a string that
-/// contains `TEXT`. Keys after `[]` are looked up in each item of the list. Two paths that are joined by ` with `
-/// describe fields that were not accepted together, unless the document also has a path that follows ` without `. A last
-/// part such as `meta and at` matches an object that has both keys.
+/// is new, the last part of the path is that value, or `[]` for a list. Keys after `[]` are looked up in each item of
+/// the list.
 pub type Additions = &'static [(&'static str, Release)];
 
 /// The facts about a kind of source, codec or sink that do not depend on its settings.

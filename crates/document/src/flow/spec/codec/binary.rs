@@ -92,10 +92,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{
-        features::Features,
-        release::{Release, needed},
-    };
+    use crate::features::Features;
 
     fn document(source: &Value, ndjson: Value) -> Document {
         let flow = json!({ "id": "a", "source": source, "codec": { "ndjson": ndjson }, "sink": { "stdout": {} } });
@@ -124,12 +121,11 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_with_protobuf_is_refused_beside_the_previous_release() {
+    fn a_registry_is_accepted_only_with_avro_or_protobuf() {
         let kafka = json!({ "kafka": { "brokers": "h:1", "topic": "t", "registry": { "url": "http://h" } } });
         let protobuf = json!({ "protobuf": { "descriptors": "feed.desc", "message": "a.B" } });
-        for (decode, release) in [(json!("avro"), Release::default()), (protobuf, Release(0, 5, 0))] {
-            let flow = document(&kafka, json!({ "decode": decode })).check().unwrap();
-            assert_eq!(needed(&flow, Release::default()), release);
+        for decode in [json!("avro"), protobuf] {
+            assert!(document(&kafka, json!({ "decode": decode })).check().is_ok(), "{decode}");
         }
         assert!(document(&kafka, json!({ "decode": "xml" })).check().is_err());
     }

@@ -231,10 +231,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::{PlaceValue::*, *};
-    use crate::{
-        flow::Document,
-        release::{Release, needed},
-    };
+    use crate::flow::Document;
 
     fn document(each: &Value, pointer: &str) -> Document {
         let (source, codec) = (json!({ "tcp": { "address": "h:1" } }), json!({ "ndjson": { "each": each } }));
@@ -279,13 +276,5 @@ mod tests {
                 (found, expected) => assert_eq!(found.err().as_deref(), expected, "{pointer}"),
             }
         }
-    }
-
-    #[test]
-    fn steps_and_indexes_need_nodes_that_know_them() {
-        let is_new = |each, pointer| needed(&document(&each, pointer), Release(0, 4, 0)) == Release(0, 5, 0);
-        assert!(is_new(json!(["/a"]), "/b") && is_new(json!({ "members": "/a" }), "/b"));
-        assert!(is_new(json!("/a"), "{index}") && is_new(json!("/a"), "^/b/{index}"));
-        assert!(!is_new(json!("/a"), "^/b"));
     }
 }

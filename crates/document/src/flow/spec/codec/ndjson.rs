@@ -9,10 +9,7 @@ use super::{
     BinaryFormat, CodecCapabilities, CodecSettings, Each, PatternSummary, Place, Position, RecordForm, RecordFraming,
     Redaction,
 };
-use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
-    version::Release,
-};
+use crate::flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values};
 
 /// Maximum number of pointers in `parse_json`. Each costs one more pass over the record.
 pub const MAX_PARSE_JSON_POINTERS: usize = 16;
@@ -75,15 +72,7 @@ pub struct Ndjson {
 impl Ndjson {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "ndjson",
-        added: &[
-            ("codec.ndjson.each.[]", Release(0, 5, 0)),
-            // A catalog's template keeps a single step as it is written.
-            ("codec.ndjson.each.members with sink", Release(0, 5, 0)),
-            ("codec.ndjson.each with sink.**.~{index}", Release(0, 5, 0)),
-            ("codec.ndjson.each with codec.ndjson.where.**.~{index}", Release(0, 5, 0)),
-            ("sink.*.*.[].each", Release(0, 5, 0)),
-            ("codec.ndjson.redact", Release(0, 5, 0)),
-        ],
+        added: &[],
         secret_fields: &["redact.key"],
         row_fields: &[
             ("position.order", RowField::Plain("increasing")),

@@ -1,7 +1,6 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::release::{Release, needed};
 
 fn document(source: &Value, column: &Value) -> Result<Document, String> {
     let sink = json!({ "sqlite": { "path": "x.db", "table": "t", "columns": { "c": column } } });
@@ -93,15 +92,7 @@ fn a_column_with_a_part_of_the_key_needs_a_registry_and_the_current_release() {
     assert!(problem(&kafka, &part).unwrap().contains("columns.c.at: requires `registry`"));
 
     kafka["kafka"]["registry"] = json!({ "url": "http://h" });
-    let release = |mut sink: Value| {
-        sink["path"] = json!("x.db");
-        let codec = json!({ "ndjson": { "decode": "avro" } });
-        let flow = json!({ "id": "f", "source": kafka, "codec": codec, "sink": { "sqlite": sink } });
-        needed(&serde_json::from_value::<Document>(flow).unwrap().check().unwrap(), Release::default())
-    };
-    let apart = json!({ "k": { "meta": "key" }, "id": { "at": "/id", "type": "text" } });
-    assert_eq!(release(json!({ "table": "t", "columns": apart })), Release::default());
-    let table = json!({ "table": "t", "columns": { "id": part } });
-    assert_eq!(release(json!({ "tables": [table] })), Release(0, 5, 0));
-    assert_eq!(release(table), Release(0, 5, 0));
+    let sink = json!({ "sqlite": { "path": "x.db", "table": "t", "columns": { "id": part } } });
+    let flow = json!({ "id": "f", "source": kafka, "codec": { "ndjson": { "decode": "avro" } }, "sink": sink });
+    assert!(serde_json::from_value::<Document>(flow).unwrap().check().is_ok());
 }

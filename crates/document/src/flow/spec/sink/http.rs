@@ -13,7 +13,6 @@ use crate::flow::spec::{
     s3_object::check_region,
     source::check_proxy,
 };
-use crate::version::Release;
 
 /// A sink that sends records in POST requests, by default one request per batch with one record per line. Any 2xx
 /// response counts as success. After 408, 425, 429, 5xx or a lost connection, the request is sent again with the same
@@ -78,7 +77,7 @@ impl HttpSink {
 
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[("sink.http.proxy", Release(0, 5, 0)), ("sink.http.s3", Release(0, 5, 0))],
+        added: &[],
         secret_fields: &["headers.*", "proxy", "s3.keys.*", "url"],
         row_fields: &[("url.value", RowField::Connection)],
     };

@@ -10,7 +10,6 @@ use super::{Database, SinkCapabilities, SinkSettings, Table, table::TableNaming}
 use crate::{
     flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
     sharing::Shared,
-    version::Release,
 };
 
 /// Maximum size of one file's records in memory. The record that crosses the limit is still accepted.
@@ -217,7 +216,7 @@ impl S3Location {
 impl S3Sink {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "s3",
-        added: &[("sink.s3.checksum", Release(0, 5, 0)), ("sink.s3.layout", Release(0, 5, 0))],
+        added: &[],
         secret_fields: &["access_key", "secret_key"],
         // A row cannot choose the endpoint, because requests may carry the node's own credentials.
         row_fields: &[

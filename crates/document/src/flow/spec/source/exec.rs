@@ -4,12 +4,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Compression, FeedEnd, SourceCapabilities, SourceSettings};
-use crate::{
-    flow::{
-        guarantees::Replay,
-        spec::{ConnectorInfo, ControlMessages, Document, Hello, PositionStore, ProblemList, RowField, Secret, Span},
-    },
-    version::Release,
+use crate::flow::{
+    guarantees::Replay,
+    spec::{ConnectorInfo, ControlMessages, Document, Hello, PositionStore, ProblemList, RowField, Secret, Span},
 };
 
 /// A source that runs a command and reads its standard output.
@@ -34,7 +31,7 @@ pub struct Exec {
 impl Exec {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "exec",
-        added: &[("source.exec.hello_timeout", Release(0, 5, 0))],
+        added: &[],
         secret_fields: &["hello.*.request.headers.*"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),

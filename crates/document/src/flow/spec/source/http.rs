@@ -28,7 +28,6 @@ use crate::{
         },
     },
     moment::Rng,
-    version::Release,
 };
 
 /// The shortest default for `supervision.reconnect` of a source that polls.
@@ -138,18 +137,7 @@ pub struct HttpSource {
 impl HttpSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[
-            ("source.http.next.at", Release(0, 5, 0)),
-            ("source.http.next.counts", Release(0, 5, 0)),
-            ("source.http.next.in", Release(0, 5, 0)),
-            ("source.http.next.parameter", Release(0, 5, 0)),
-            ("source.http.next.where", Release(0, 5, 0)),
-            ("source.http.next_poll", Release(0, 5, 0)),
-            ("source.http.proxy with source.http.reach", Release(0, 5, 0)),
-            ("source.http.rescan", Release(0, 5, 0)),
-            ("source.http.s3", Release(0, 5, 0)),
-            ("source.http.until", Release(0, 5, 0)),
-        ],
+        added: &[],
         secret_fields: &["headers.*", "path", "proxy", "s3.keys.*"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),

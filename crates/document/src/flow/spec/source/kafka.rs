@@ -23,7 +23,6 @@ use crate::{
         },
     },
     parse_error::ParseError,
-    version::Release,
 };
 
 const DEFAULT_PORT: u16 = 9092;
@@ -125,10 +124,7 @@ impl fmt::Display for PartitionShare {
 impl KafkaSource {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "kafka",
-        added: &[
-            ("source.kafka.registry with codec.ndjson.decode.protobuf", Release(0, 5, 0)),
-            ("source.kafka.sasl.oauth2.refresh_token", Release(0, 5, 0)),
-        ],
+        added: &[],
         secret_fields: &[
             "registry.password",
             "sasl.oauth2.client_id",

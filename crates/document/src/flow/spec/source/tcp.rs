@@ -7,17 +7,14 @@ use super::{
     Compression, SourceCapabilities, SourceSettings,
     proxy::{check_proxy, proxy_note},
 };
-use crate::{
-    flow::{
-        guarantees::Replay,
-        spec::{
-            AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
-            Span, Text,
-            check::{check_tls_files, is_host_port},
-            is_default,
-        },
+use crate::flow::{
+    guarantees::Replay,
+    spec::{
+        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret, Span,
+        Text,
+        check::{check_tls_files, is_host_port},
+        is_default,
     },
-    version::Release,
 };
 
 /// A source that reads from a TCP connection, with or without TLS.
@@ -71,7 +68,7 @@ pub struct Tcp {
 impl Tcp {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "tcp",
-        added: &[("source.tcp.hello_timeout", Release(0, 5, 0))],
+        added: &[],
         secret_fields: &["hello.*.request.headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),

@@ -9,15 +9,12 @@ use super::{
     Compression, FeedEnd, SourceCapabilities, SourceSettings,
     proxy::{check_proxy, proxy_note},
 };
-use crate::{
-    flow::{
-        guarantees::Replay,
-        spec::{
-            AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
-            Span, Text, check::check_own_certificate,
-        },
+use crate::flow::{
+    guarantees::Replay,
+    spec::{
+        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret, Span,
+        Text, check::check_own_certificate,
     },
-    version::Release,
 };
 
 /// A source that reads from a WebSocket. The extension `permessage-deflate` is not supported.
@@ -76,7 +73,7 @@ pub struct WebSocket {
 impl WebSocket {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "websocket",
-        added: &[("source.websocket.hello_timeout", Release(0, 5, 0))],
+        added: &[],
         secret_fields: &["headers.*", "hello.*.request.headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
