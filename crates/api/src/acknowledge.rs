@@ -16,7 +16,6 @@ use crate::{
     app::Shared,
     archives::{ArchiveLocation, ArchiveQuery},
     caller::{By, NoteQuery},
-    compat::check_acknowledgements,
     condition::precondition,
     flows::not_found,
     problem::{Problem, ProblemView},
@@ -53,7 +52,6 @@ pub(crate) async fn acknowledge(
     let (query, location, state, mut revision) = {
         let (now, snapshot) = (app.backend.now(), app.backend.read_model().snapshot());
         let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
-        check_acknowledgements(snapshot.records())?;
         let query = LossQuery { acknowledged: flow.record.value.acknowledged_loss() };
         (query, ArchiveLocation::of(&snapshot, &flow, now), flow.state.as_str().to_owned(), flow.record.modified)
     };

@@ -12,7 +12,6 @@ use crate::{
     ApiSettings, access,
     acknowledge::LossQuery,
     archives::{ArchiveQuery as _, Archives, read_forwarded},
-    compat::WITH_HEADERS_PATH,
     diff::ColumnsQuery,
     gaps::GapQuery,
     gateway_usage, guard,
@@ -50,8 +49,7 @@ pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
     let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
     Router::new()
-        .route(&format!("{INLETS_PATH}{{id}}"), inlet.clone())
-        .route(&format!("{INLETS_PATH}{{id}}{WITH_HEADERS_PATH}"), inlet)
+        .route(&format!("{INLETS_PATH}{{id}}"), inlet)
         .route(
             &format!("{}{{id}}", serve::OUTLETS_PATH),
             get(serve::read_forwarded).with_state(settings.outlets.clone()),

@@ -12,7 +12,6 @@ mod caller;
 mod catalogs;
 mod cluster;
 mod cluster_problems;
-mod compat;
 mod dashboard;
 mod condition;
 mod connections;

@@ -6,7 +6,7 @@
 //! - A server rejects the node's connections. The node then gets no session, so it is never ready and runs no flows.
 //! - A node can still have a session, for example because it was there first. It is then reported, and the other
 //!   servers [depose](refused_coordinator) it if it is the coordinator.
-//! - The planner drains a node that is older than the previous release. Its handshake looks like that of 0.4.0.
+//! - The planner drains a node that is older than the previous release, if such a node has a session.
 //! - A new node [stays out](reason_to_stay_out) of a cluster that has nodes older than the previous release.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
@@ -242,7 +242,7 @@ mod tests {
     fn a_new_node_stays_out_only_beside_a_node_older_than_the_previous_release() {
         let n1 = name("n1");
         let reason = |version: &str| reason_to_stay_out(std::iter::once((&n1, version)));
-        assert!(reason("0.3.0").unwrap().contains("node n1 runs release 0.3.0"));
+        assert!(reason("0.0.1").unwrap().contains("node n1 runs release 0.0.1"));
         assert_eq!([reason(&Release::PREVIOUS.to_string()), reason("99.0.0"), reason("custom")], [None, None, None]);
     }
 

@@ -532,8 +532,7 @@ impl Flow {
     pub fn needs_among(&self, additions: Additions, known: Release) -> Release {
         let documents =
             std::iter::once(&self.document).chain(self.former_documents.iter().map(|former| &former.document));
-        let of_transfer = self.transfer.as_deref().map(Transfer::needs).filter(|needed| *needed > known);
-        documents.map(|document| needed_among(additions, document, known)).chain(of_transfer).max().unwrap_or_default()
+        documents.map(|document| needed_among(additions, document, known)).max().unwrap_or_default()
     }
 
     /// Returns the scopes whose position the flow's next claim takes over.

@@ -22,9 +22,6 @@ pub(crate) trait Environment: Sync {
     /// Whether a node uses this port for its API or for its peers.
     fn is_node_port(&self, port: u16) -> bool;
 
-    /// Whether a live node runs the previous release.
-    fn has_older_node(&self) -> bool;
-
     /// Returns the addresses of a host, or `None` if they are unknown.
     fn resolve(&self, host: &str) -> impl Future<Output = Option<Vec<IpAddr>>> + Send;
 

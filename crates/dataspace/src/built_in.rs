@@ -41,9 +41,6 @@ impl<E: Environment> TransferBuilder<'_, E> {
             Gateway { forwarded: asset.forwarded, is_transparent: asset.is_transparent, renewal, is_catena_x };
 
         let is_non_finite = asset.is_non_finite && direction == TransferDirection::Push;
-        if is_non_finite && self.environment.has_older_node() {
-            return Err("isNonFinite is not supported until every node has been upgraded".to_owned());
-        }
         let provided = ProvidedAsset {
             gateway: (direction == TransferDirection::Pull).then_some(gateway),
             name: asset.name.clone(),
@@ -59,10 +56,9 @@ impl<E: Environment> TransferBuilder<'_, E> {
         Ok((profile, provided))
     }
 
-    /// Returns the participants of an `HttpData-PULL` transfer if its tokens expire. They do not during an upgrade, because
-    /// the older servers would refuse them.
+    /// Returns the participants of an `HttpData-PULL` transfer if its tokens expire.
     async fn catena_x_participants(&self, request: &TransferRequest<'_>) -> Result<Option<Participants>, String> {
-        let expires = !self.config.tokens.permanent && !self.environment.has_older_node();
+        let expires = !self.config.tokens.permanent;
         let Some(consumer) = request.consumer_did.as_deref().filter(|_| expires) else { return Ok(None) };
         let url = did::document_url(consumer, self.config.tokens.did_over_http);
         let url = url.ok_or("the consumer's did:web identifier is not valid")?;

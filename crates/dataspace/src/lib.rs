@@ -12,7 +12,6 @@ pub mod callback;
 mod calls;
 pub mod check;
 mod client;
-mod compat;
 mod control_planes;
 mod create;
 mod data_address;

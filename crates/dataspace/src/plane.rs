@@ -32,10 +32,6 @@ impl Environment for DataPlane {
         addresses.any(|address| address.ends_with(&end))
     }
 
-    fn has_older_node(&self) -> bool {
-        crate::compat::has_older_node(self.backend.read_model().snapshot().records())
-    }
-
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {
         builder::look_up(host).await
     }

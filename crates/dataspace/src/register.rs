@@ -12,13 +12,11 @@ use tenure_control::{
     transfer::address::STANDARD_PROFILES,
 };
 use tenure_document::text::printable;
-use tenure_node::backend::ControlPlaneBackend;
 use tenure_system::secret;
 use tracing::{debug, info, warn};
 
 use crate::{
     client::{BoundedClient, with_json},
-    compat,
     control_planes::ControlPlanes,
 };
 
@@ -34,13 +32,7 @@ const MAX_LOGGED_CHARS: usize = 300;
 pub async fn keep_registered(planes: Arc<ControlPlanes>) {
     let (backend, config) = (&planes.backend, &planes.config);
     let Some(settings) = &config.register else { return };
-    let mut registrar = Registrar {
-        config,
-        settings,
-        backend: &**backend,
-        client: BoundedClient::for_settings(config),
-        can_look_up: true,
-    };
+    let mut registrar = Registrar { config, settings, client: BoundedClient::for_settings(config), can_look_up: true };
     let first = match settings.api {
         // A look-up shows neither labels nor credentials, so it cannot show that they are out of date.
         SignalingApi::Dps => RegistrationStep::Register,
@@ -68,7 +60,6 @@ pub async fn keep_registered(planes: Arc<ControlPlanes>) {
 struct Registrar<'a> {
     config: &'a DpsConfig,
     settings: &'a RegisterConfig,
-    backend: &'a dyn ControlPlaneBackend,
     client: BoundedClient,
     /// False while the control plane does not list its data planes. The routine registrations are then not logged.
     can_look_up: bool,
@@ -140,14 +131,7 @@ impl Registrar<'_> {
     }
 
     fn source_types(&self) -> Vec<String> {
-        self.supported(self.settings.source_types(self.config.http_data))
-    }
-
-    /// Returns the names that every live node supports.
-    fn supported(&self, mut names: Vec<String>) -> Vec<String> {
-        let has_older_node = compat::has_older_node(self.backend.read_model().snapshot().records());
-        names.retain(|name| !(has_older_node && compat::is_new(self.config, name)));
-        names
+        self.settings.source_types(self.config.http_data)
     }
 
     /// Returns the profiles to register. The older API cannot request the standard profiles.
@@ -155,7 +139,7 @@ impl Registrar<'_> {
         let is_legacy = self.settings.api == SignalingApi::Legacy;
         let mut names = self.config.profile_names();
         names.retain(|name| !(is_legacy && STANDARD_PROFILES.contains(&name.as_str())));
-        self.supported(names)
+        names
     }
 
     /// Returns the URL to which the control plane appends its requests. It contains the secret path.

@@ -8,7 +8,7 @@ use url::Url;
 
 use crate::message::{Message, local};
 
-pub(crate) const S3_TYPE: &str = "AmazonS3";
+const S3_TYPE: &str = "AmazonS3";
 /// The properties that an asset may have.
 pub(crate) const S3_PROPERTIES: [&str; 10] = [
     "region",

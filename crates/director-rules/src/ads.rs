@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tenure_document::{base_url::BaseUrl, id::ServiceName, moment::Moment};
 
-use crate::{Ad, Prefix, SharedAd, node_names::with_suffix};
+use crate::{Ad, Prefix, node_names::with_suffix};
 
 /// Minimum advance of `last_seen` that is passed on to other directors. It matters only for a `ttl` of zero.
 const MIN_REFRESH_STEP: Duration = Duration::from_secs(1);
@@ -138,7 +138,7 @@ impl Ads {
                 name.clone(),
                 it.digest,
                 now.since(it.last_seen).as_millis() as u64,
-                (it.changed > number).then(|| it.ad.clone().into()),
+                (it.changed > number).then(|| it.ad.clone()),
             )
         };
         self.records.iter().filter(|(_, record)| record.published.0 > number).map(entry).collect()
@@ -186,4 +186,4 @@ impl Ads {
 ///
 /// These entries make up nearly all traffic between directors, so they are sent as tuples, without field names.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<SharedAd>);
+pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<Ad>);

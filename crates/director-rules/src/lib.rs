@@ -10,7 +10,6 @@
 mod ad;
 mod ads;
 mod choose;
-mod compat;
 mod downtimes;
 mod node_names;
 mod page;
@@ -27,7 +26,6 @@ use tenure_document::{base_url::BaseUrl, id::ServiceName, moment::Moment};
 pub use ad::{ADVERTISE_INTERVAL, Ad, InvalidAd, RETENTION_PERIOD};
 pub use ads::{AdRecord, AdRejection};
 pub use choose::{Choice, Withheld};
-pub use compat::SharedAd;
 pub use downtimes::{Downtime, MAX_DOWNTIME_PERIOD};
 pub use node_names::{NODE_INSTANCE_PREFIX, NODE_SUFFIX, node_name};
 pub use page::{Bookmark, DirectorSyncRequest, SyncPage};
@@ -166,7 +164,7 @@ impl Director {
         for PageEntry(name, digest, age, ad) in page.ads {
             let last_seen = sent_at.before(Duration::from_millis(age));
             if self.downtimes.keeps(now, &name, last_seen) {
-                is_complete &= self.ads.merge(name, digest, last_seen, ad.map(Ad::from));
+                is_complete &= self.ads.merge(name, digest, last_seen, ad);
             }
         }
         self.downtimes.note_paths(now, &self.ads);

@@ -1,5 +1,4 @@
-//! Announces this node's release to other nodes, and rejects the connections of nodes that the cluster
-//! [refuses](tenure_control::admission).
+//! Rejects the connections of nodes that the cluster [refuses](tenure_control::admission).
 //!
 //! The handshake is the last point at which a node can be stopped before it opens a session. Ending its session
 //! afterwards would be too late, because `/readyz?once=true` keeps succeeding once it has succeeded.
@@ -12,13 +11,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tenure_control::admission::{RefusedNode, RejectedConnections, refusal};
+use tenure_control::admission::{Refusal, RefusedNode, RejectedConnections, refusal};
 use tenure_document::release::Release;
 use tenure_node::runtime::{backend::ServerBackend, clock};
 use tenure_store_embedded::{LinkPurpose, Listener, Stream, Transport};
 use tracing::warn;
-
-use crate::compat::LAST_UNANNOUNCED_RELEASE;
 
 /// A transport that adds the check of releases to another transport.
 pub(crate) struct AdmittingTransport {
@@ -57,10 +54,6 @@ impl Transport for AdmittingTransport {
         self.inner.listen(addr)
     }
 
-    fn release(&self) -> Option<&str> {
-        Some(env!("CARGO_PKG_VERSION"))
-    }
-
     fn refusal(&self, from: SocketAddr, release: Option<&str>, purpose: LinkPurpose) -> Option<String> {
         let (server, now) = (self.server.get()?.upgrade()?, clock::now());
         // Without a valid session, this server's records may be out of date, and it may need the caller to update them
@@ -69,10 +62,14 @@ impl Transport for AdmittingTransport {
         if is_raft && server.node.valid_session(now).is_none() {
             return None;
         }
-        let release = release.map_or(LAST_UNANNOUNCED_RELEASE, Release::of);
-        let refusal = refusal(server.read_model.snapshot().records(), release)?;
         let address = from.ip().to_canonical().to_string();
-        let why = format!("the node at {address} (release {release}) {refusal}");
+        let (release, why) = match release.map(Release::of) {
+            Some(release) => {
+                let refusal = refusal(server.read_model.snapshot().records(), release)?;
+                (release, format!("the node at {address} (release {release}) {refusal}"))
+            }
+            None => (Release::default(), format!("the node at {address} states no release, so it {}", Refusal::TooOld)),
+        };
         if self.rejected.lock().note(now, RefusedNode { address, release }) {
             warn!("{why}");
         }

@@ -4,7 +4,6 @@
 //! not handle signals, set up logging or exit the process. [`up`] adds those.
 
 mod admitting_transport;
-mod compat;
 pub mod data_dir;
 pub mod engine;
 pub mod hosted;

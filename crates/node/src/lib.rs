@@ -8,7 +8,6 @@ pub mod backend;
 pub mod builder;
 pub mod calendar;
 pub mod changes;
-mod compat;
 pub mod documents;
 pub mod events;
 pub mod metric_labels;

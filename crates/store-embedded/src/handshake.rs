@@ -170,7 +170,7 @@ impl Dialer {
     ) -> io::Result<(Box<dyn Stream>, u128)> {
         let mut stream = self.transport.connect(addr, channel.purpose()).await?;
         let hello = Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster, channel };
-        hello.send(&mut stream, &*self.transport).await?;
+        hello.send(&mut stream).await?;
         let welcome: Welcome = frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await?;
         match welcome.refused {
             None => Ok((stream, welcome.cluster)),
@@ -222,12 +222,9 @@ impl Welcome {
 }
 
 impl Handshake {
-    /// Sends the handshake. The caller's release follows in the same frame, where release 0.4.0 ignores it.
-    pub(crate) async fn send(&self, stream: &mut Box<dyn Stream>, transport: &dyn Transport) -> io::Result<()> {
-        match transport.release() {
-            Some(release) => frame::send(stream, &(self, release)).await,
-            None => frame::send(stream, self).await,
-        }
+    /// Sends the handshake, followed by the caller's release in the same frame.
+    pub(crate) async fn send(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
+        frame::send(stream, &(self, env!("CARGO_PKG_VERSION"))).await
     }
 
     /// Returns the handshake of a process that is looking for a cluster.

@@ -50,7 +50,7 @@ pub(crate) enum Greeting {
 pub(crate) async fn greet(transport: &dyn Transport, addr: &str, timeout: Duration) -> io::Result<Greeting> {
     let exchange = async {
         let mut stream = transport.connect(addr, LinkPurpose::Store).await?;
-        Handshake::of_newcomer().send(&mut stream, transport).await?;
+        Handshake::of_newcomer().send(&mut stream).await?;
         match frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await? {
             Welcome { cluster: Welcome::NO_CLUSTER, .. } => {
                 frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await.map(Greeting::Newcomer)

@@ -43,13 +43,8 @@ pub trait Transport: Debug + Send + Sync + 'static {
     /// Listens on `addr`. Port 0 picks a free port.
     fn listen<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
-    /// Returns the release that this process announces in its handshakes, if any.
-    fn release(&self) -> Option<&str> {
-        None
-    }
-
-    /// Returns why an incoming connection must be rejected, given the [release](Transport::release) that the caller has
-    /// announced. The default implementation accepts every caller.
+    /// Returns why an incoming connection must be rejected, given the release in the caller's handshake.
+    /// The default implementation accepts every caller.
     fn refusal(&self, _from: SocketAddr, _release: Option<&str>, _purpose: LinkPurpose) -> Option<String> {
         None
     }

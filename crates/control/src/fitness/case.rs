@@ -9,7 +9,7 @@ use tenure_document::{
     moment::Moment,
 };
 
-use super::{CheckKind, CheckStage, Failure, Needs, Testimony, compat, upstreams::MIN_REFUSED_FLOWS};
+use super::{CheckKind, CheckStage, Failure, Needs, Testimony, upstreams::MIN_REFUSED_FLOWS};
 use crate::{cluster_state::ClusterState, placement::input::Labels};
 
 /// A node is at fault once its check has been failing for this long while it passes on another node. Nodes notice the
@@ -221,7 +221,6 @@ impl Case {
         let mut able: Vec<_> = (cluster.nodes.iter())
             .filter(|(name, node)| *name != me && node.value.can_witness() && node.value.has_labels(&self.require))
             .filter(|(_, node)| node.value.features.contains(self.features))
-            .filter(|(_, node)| compat::can_check(&node.value, self.kind))
             .collect();
         if able.iter().any(|(_, node)| node.value.is_fit()) {
             able.retain(|(_, node)| node.value.is_fit());

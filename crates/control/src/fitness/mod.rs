@@ -23,7 +23,6 @@
 //! only the affected flows are placed elsewhere. One customer's secret or database therefore cannot stop a deployment.
 
 mod case;
-mod compat;
 mod failing;
 mod inspector;
 mod share;

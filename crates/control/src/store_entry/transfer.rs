@@ -1,7 +1,5 @@
 //! The stored form of a transfer.
 
-pub(crate) mod compat;
-
 use std::fmt;
 
 use serde::{Deserialize, Serialize};

@@ -20,7 +20,7 @@ use tenure_document::{
     id::{FlowId, Revision},
 };
 
-pub use crate::store_entry::transfer::{Transfer, TransferApi, TransferState, compat::lacks_catena_x};
+pub use crate::store_entry::transfer::{Transfer, TransferApi, TransferState};
 use crate::{
     cluster_state::ClusterState,
     lifecycle::{Lifecycle, Records},

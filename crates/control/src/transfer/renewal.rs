@@ -17,7 +17,6 @@ use tenure_document::{
     },
     id::FlowId,
     moment::Moment,
-    release::Release,
 };
 use tenure_flow_rules::supervisor::{HEALTHY_THRESHOLD, backoff_span};
 
@@ -26,7 +25,7 @@ pub use crate::store_entry::transfer::{TokenGrant, TokenRenewal};
 use crate::{
     cluster_state::ClusterState,
     flow_status::state::HolderStage,
-    store_entry::{Desired, Flow, transfer::compat::lacks_catena_x},
+    store_entry::{Desired, Flow},
 };
 
 /// Maximum time by which a token is renewed ahead of its expiry. A short-lived token is renewed after three quarters of
@@ -94,8 +93,6 @@ pub struct ReaderStatus {
     pub stage: HolderStage,
     /// The code of the flow's reason.
     pub code: Option<Code>,
-    /// The holder's release.
-    pub release: Release,
 }
 
 /// The work that is due.
@@ -143,7 +140,7 @@ enum Need {
     Refused,
     /// The flow may send another request at any time.
     NextRequest,
-    /// The flow's status is unknown, the flow is stopping, or its holder would restart it for a new token.
+    /// The flow's status is unknown, or the flow is stopping.
     Nothing,
 }
 
@@ -272,8 +269,7 @@ fn need(status: ReaderStatus) -> Need {
     match (status.stage, status.code) {
         (HolderStage::Stopping | HolderStage::Ended, _) => Need::Nothing,
         (_, Some(Code::SourceFailed)) => Need::Refused,
-        _ if !lacks_catena_x(status.release) => Need::NextRequest,
-        _ => Need::Nothing,
+        _ => Need::NextRequest,
     }
 }
 

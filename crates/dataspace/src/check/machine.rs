@@ -53,10 +53,6 @@ impl Environment for LocalMachine<'_> {
         self.settings.is_some_and(|settings| settings.node_ports.contains(&port))
     }
 
-    fn has_older_node(&self) -> bool {
-        false
-    }
-
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {
         if host == SAMPLE_HOST {
             return None;

@@ -21,10 +21,7 @@ use super::{
     as_seen, encode, holds, join, keys, plans,
     requests::{self, FlowAsRead},
 };
-use crate::{
-    backend::{ApplyEffect, BackendError, CatalogOptions, FlowChange},
-    compat,
-};
+use crate::backend::{ApplyEffect, BackendError, CatalogOptions, FlowChange};
 
 /// Maximum size of the IDs and positions of the flows that one rollback rewinds. They share one store entry.
 const MAX_REWIND_BYTES: usize = 256 * 1024;
@@ -83,7 +80,7 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
     let is_changing = changes_flows(state, document);
     let stored = state.catalogs.get(name).map(|existing| &*existing.value);
     if let Some((stored, target)) = stored.zip(restores) {
-        check_rewinds(state, options)?;
+        check_rewinds(options)?;
         sync.start_rollback(restored_fields(stored, target));
         sync.rollout.iter_mut().for_each(|rollout| rollout.rewinds = options.rewinds.clone());
     } else if is_changing && (effect == ApplyEffect::Updated || effect == ApplyEffect::Created && is_strict) {
@@ -103,16 +100,14 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
     Ok((effect, txn))
 }
 
-fn check_rewinds(state: &ClusterState, CatalogOptions { rewinds, .. }: &CatalogOptions) -> Result<(), BackendError> {
-    let older = state.versions().find(|(_, version)| !rewinds.is_empty() && !compat::rewinds_flows(version));
-    let why = match older {
-        Some((node, version)) => format!("the node {node} runs release {version}"),
-        None if encode(rewinds).len() > MAX_REWIND_BYTES => format!("{} flows are too many", rewinds.len()),
-        None => return Ok(()),
-    };
+fn check_rewinds(CatalogOptions { rewinds, .. }: &CatalogOptions) -> Result<(), BackendError> {
+    if encode(rewinds).len() <= MAX_REWIND_BYTES {
+        return Ok(());
+    }
     Err(BackendError::WrongState(format!(
-        "cannot rewind the flows, because {why}; list their positions with --dry-run, roll back without --rewind, and \
-         use `tenure flow seek`"
+        "cannot rewind the flows, because {} flows are too many; list their positions with --dry-run, roll back without \
+         --rewind, and use `tenure flow seek`",
+        rewinds.len()
     )))
 }
 

@@ -17,10 +17,7 @@ use tenure_pipeline::{pipeline::LiveFeeds, world::World};
 use tracing::warn;
 
 use super::{courier::KnownNodes, node::NodeHandle};
-use crate::{
-    compat::compares_connections,
-    parcels::{AnnounceError, ParcelTransport},
-};
+use crate::parcels::{AnnounceError, ParcelTransport};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum time between two requests to a node, so that the writes of many flows share one.
@@ -72,14 +69,9 @@ impl Announcer {
     }
 
     fn schedule(self: &Arc<Self>, flows: impl IntoIterator<Item = FlowId>) {
-        let members = self.members.borrow();
-        let compares = |second: &&SecondOfFlow| {
-            let node = members.latest().nodes.get(&second.node);
-            node.is_none_or(|node| compares_connections(&node.value.version))
-        };
         let AnnouncerState { seconds, due, .. } = &mut *self.state.lock();
         for flow in flows {
-            let Some(SecondOfFlow { node, .. }) = seconds.get(&flow).filter(compares) else {
+            let Some(SecondOfFlow { node, .. }) = seconds.get(&flow) else {
                 self.feeds.backlogs().set_second(&flow, None);
                 continue;
             };

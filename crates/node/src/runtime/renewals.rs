@@ -11,7 +11,6 @@ use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
-    release::Release,
 };
 use tenure_system::keyring;
 use tracing::{info, warn};
@@ -64,11 +63,7 @@ pub async fn renew(
 fn observe(known: &ClusterSnapshot, now: Moment, id: &FlowId) -> Option<ReaderStatus> {
     let flow = known.flow(now, id)?;
     let report = &flow.holder_status()?.report;
-    Some(ReaderStatus {
-        stage: report.stage,
-        code: report.reason.as_ref().map(|reason| reason.code),
-        release: Release::of(&flow.holder?.version),
-    })
+    Some(ReaderStatus { stage: report.stage, code: report.reason.as_ref().map(|reason| reason.code) })
 }
 
 /// Sends one request, and seals the new secrets.

@@ -456,7 +456,7 @@ async fn check_tables(shared: &Shared, session: &Session) -> Result<(), Reason> 
     fence::ensure(&session.client).await.map_err(|error| match error_class(&error) {
         ErrorClass::Lost | ErrorClass::Server => unreachable(&shared.address, &error),
         _ => {
-            let what = "cannot create tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1";
+            let what = "cannot create tenure_flow_fence and tenure_rejected";
             let remedy = "grant the sink's role CREATE on its schema, or create them once as another role";
             shared.sink_error(&format!("{what} ({}); {remedy}", error_message(&error)))
         }

@@ -13,10 +13,7 @@ use tenure_pipeline::committer::{Nonce, StoredFence};
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
 pub(super) use self::switch::switch_scopes;
-use super::{
-    compat::ADVANCE_FUNCTION,
-    sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, sink_time},
-};
+use super::sql::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL, sink_time};
 
 pub(super) const TABLE: &str = "tenure_flow_fence";
 
@@ -94,10 +91,7 @@ pub(super) async fn ensure(client: &Client) -> Result<(), tokio_postgres::Error>
     if there {
         return Ok(());
     }
-    let sql = format!(
-        "BEGIN; {SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); \
-         {TABLES} {ADVANCE_FUNCTION} COMMIT"
-    );
+    let sql = format!("BEGIN; {SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {TABLES} COMMIT");
     let done = client.batch_execute(&sql).await;
     if done.is_err() {
         // If the rollback fails too, the connection is gone, and the caller will notice.

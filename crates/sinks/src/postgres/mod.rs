@@ -19,7 +19,6 @@ mod definition;
 mod rejected;
 mod check;
 mod claims;
-mod compat;
 pub mod declared;
 mod handle;
 mod encode;

@@ -5,7 +5,6 @@ use tenure_pipeline::sink::archive::TableCheck;
 use tokio_postgres::types::Type;
 
 use super::{
-    compat::ADVANCE_FUNCTION,
     fence, gaps, packed,
     session::{Session, unreachable},
     shared::Shared,
@@ -81,14 +80,13 @@ pub fn schema(role: &str) -> String {
         "-- Tenure's own tables. Run this in the first schema of the sink's search path. It can be run again.
 BEGIN;
 -- If a backup has locked a table, fail instead of making the flows wait.
-SET LOCAL lock_timeout = '2s';{}{ADD_DETAILS}{}{}{}{}
+SET LOCAL lock_timeout = '2s';{}{ADD_DETAILS}{}{}{}
 {packed}
 GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {role};
 GRANT SELECT ON tenure_flow_progress TO {role};
 COMMIT;
 ",
         fence::TABLES,
-        ADVANCE_FUNCTION,
         gaps::TABLE,
         gaps::COMMENT,
         usage::TABLE,

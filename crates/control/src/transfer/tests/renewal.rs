@@ -1,7 +1,5 @@
 //! Tests of how the consumer of a pull transfer renews its token.
 
-use tenure_document::release::Release;
-
 use super::*;
 use crate::{
     flow_status::state::{Facts, observed},
@@ -16,11 +14,11 @@ use crate::{
     },
 };
 
-const RUNNING: ReaderStatus = ReaderStatus { stage: HolderStage::Running, code: None, release: Release(0, 5, 0) };
+const RUNNING: ReaderStatus = ReaderStatus { stage: HolderStage::Running, code: None };
 const REFUSED: ReaderStatus = waiting(Code::SourceFailed);
 
 const fn waiting(code: Code) -> ReaderStatus {
-    ReaderStatus { stage: HolderStage::Waiting, code: Some(code), ..RUNNING }
+    ReaderStatus { stage: HolderStage::Waiting, code: Some(code) }
 }
 
 fn secrets(name: &str) -> TokenSecrets {
@@ -121,15 +119,13 @@ impl Consumer {
 }
 
 #[test]
-fn a_token_is_renewed_ahead_of_its_expiry_unless_the_holder_would_restart_the_flow() {
+fn a_token_is_renewed_ahead_of_its_expiry() {
     let (stream, poll, hourly) = (json!({}), json!({ "every": "10s" }), json!({ "every": "1h" }));
     for (pull, position, status, end, expected) in [
         (&poll, Some("/n"), RUNNING, 500, vec![240, 480]),
         (&hourly, None, RUNNING, 500, vec![240, 480]),
         (&stream, Some("/n"), RUNNING, 500, vec![240, 480]),
         (&stream, Some("/n"), waiting(Code::SourceUnreachable), 500, vec![240, 480]),
-        (&poll, None, ReaderStatus { release: Release(0, 4, 0), ..RUNNING }, 500, vec![]),
-        (&poll, None, ReaderStatus { release: Release(0, 4, 0), ..REFUSED }, 10, vec![5]),
     ] {
         let requests = Consumer::started(pull, position).requests(end, status, true);
         assert_eq!(requests, expected, "{pull} {position:?} {status:?}");
