@@ -102,8 +102,7 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The machine-readable reason codes, which are also the kinds of a flow's problems. Nodes always send a code
-    /// inside a [`Reason`], because the encoding of `Reason` is compatible with older releases.
+    /// The machine-readable reason codes, which are also the kinds of a flow's problems.
     Code {
         SourceUnreachable "source_unreachable" Fault "Upstream is unreachable"
             "The upstream refused the connection or did not respond, or its host name could not be resolved."
@@ -336,27 +335,12 @@ impl Code {
     pub fn needs_person(self) -> bool {
         self.class() == CodeClass::NeedsPerson
     }
-
-    /// Returns this code if it exists in release 0.1.0, and otherwise the most similar code that does.
-    fn nearest_in_first_release(self) -> Code {
-        match self {
-            Code::SourceEnded | Code::Completed => Code::SourceClosed,
-            Code::SinkSlow => Code::SinkUnreachable,
-            Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
-            Code::Notice | Code::Incomplete | Code::Gap | Code::RecordsDropped => Code::BadRecords,
-            Code::Lagging | Code::RateLimited | Code::NoStandby | Code::OneConnection => Code::Quiet,
-            Code::PositionLost => Code::SourceFailed,
-            Code::UnreadableRecord => Code::NoNode,
-            _ if matches!(self.class(), CodeClass::Notice | CodeClass::Data) => Code::BadRecords,
-            known => known,
-        }
-    }
 }
 
 /// Explains why a flow is not running when it should be, or gives a warning about a running flow. The code is stable
 /// across releases; the detail is free text.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(from = "WireReason", into = "WireReason")]
+#[serde(from = "StoredReason")]
 pub struct Reason {
     /// Machine-readable, such as `source_unreachable`.
     pub code: Code,
@@ -364,37 +348,28 @@ pub struct Reason {
     pub detail: String,
     /// Whether the upstream has told the flow that the connection ends, so that all of its data has arrived. Any other
     /// failure of a connection may have begun long before it was noticed. This is not sent to other nodes.
+    #[serde(skip)]
     pub is_announced: bool,
     /// Whether an HTTP server has not responded in time. This is not sent to other nodes.
+    #[serde(skip)]
     pub is_timeout: bool,
     /// The status of the HTTP response that is the cause, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
 }
 
-/// The wire format of a [`Reason`].
-///
-/// Release 0.1.0 drops an entire status report if the report contains an unknown reason code. A newer code is therefore
-/// replaced by the most similar code that 0.1.0 knows. The real code is sent in the `exact` field. A receiver that does
-/// not know the real code ignores that field.
-#[derive(Serialize, Deserialize)]
-struct WireReason {
+/// A [`Reason`] as it is read. Releases up to 0.5.0 have stored most codes in `exact`, with a similar one in `code`. The
+/// similar code applies if the exact one is unknown.
+#[derive(Deserialize)]
+struct StoredReason {
     code: Code,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     exact: Option<String>,
     detail: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     status: Option<u16>,
 }
 
-impl From<Reason> for WireReason {
-    fn from(Reason { code, detail, status, .. }: Reason) -> WireReason {
-        let nearest = code.nearest_in_first_release();
-        WireReason { code: nearest, exact: (nearest != code).then(|| code.as_str().to_owned()), detail, status }
-    }
-}
-
-impl From<WireReason> for Reason {
-    fn from(WireReason { code, exact, detail, status }: WireReason) -> Reason {
+impl From<StoredReason> for Reason {
+    fn from(StoredReason { code, exact, detail, status }: StoredReason) -> Reason {
         Reason { status, ..Reason::new(exact.and_then(|name| Code::named(&name)).unwrap_or(code), detail) }
     }
 }
@@ -458,55 +433,21 @@ mod tests {
 
     use super::*;
 
-    /// The reason codes that release 0.1.0 can read.
-    #[derive(Deserialize, Debug)]
-    #[serde(rename_all = "snake_case")]
-    enum ReleasedCode {
-        SourceUnreachable,
-        SourceClosed,
-        SourceFailed,
-        SinkUnreachable,
-        SinkRefuses,
-        SecretMissing,
-        ExecNotListed,
-        Panicked,
-        Stuck,
-        Quiet,
-        BadRecords,
-        Paced,
-        NoNode,
-        LeaseDoubtful,
-        CoordStoreRegressed,
-        Fenced,
-        Starting,
-        Stopping,
-        Forced,
-        NoNews,
-    }
-
-    #[derive(Deserialize, Debug)]
-    struct ReleasedReason {
-        code: ReleasedCode,
-        detail: String,
-    }
-
     #[test]
-    fn the_oldest_tenure_release_can_deserialize_every_reason_code() {
+    fn every_reason_is_written_with_its_own_code_and_read_back() {
         for &code in Code::ALL {
-            let written = serde_json::to_value(Reason::new(code, "x")).unwrap();
-            let released: ReleasedReason = serde_json::from_value(written.clone()).unwrap();
-            assert_eq!(released.detail, "x");
-            assert_eq!(format!("{:?}", released.code), format!("{:?}", code.nearest_in_first_release()));
+            let written = json!(Reason::new(code, "x").announced());
+            assert_eq!(written, json!({ "code": code, "detail": "x" }));
             assert_eq!(serde_json::from_value::<Reason>(written).unwrap(), Reason::new(code, "x"));
         }
     }
 
     #[test]
-    fn a_new_reason_code_is_serialized_with_a_fallback_code_for_older_releases() {
-        let written = serde_json::to_value(Reason::new(Code::SinkSlow, "x")).unwrap();
-        assert_eq!(written, json!({ "code": "sink_unreachable", "exact": "sink_slow", "detail": "x" }));
-        let written = serde_json::to_value(Reason::new(Code::Quiet, "x")).unwrap();
-        assert_eq!(written, json!({ "code": "quiet", "detail": "x" }));
+    fn a_reason_that_release_0_5_0_has_stored_keeps_its_exact_code() {
+        let stored = json!({ "code": "sink_unreachable", "exact": "sink_slow", "detail": "x", "status": 503 });
+        let reason: Reason = serde_json::from_value(stored).unwrap();
+        assert_eq!(reason, Reason::new(Code::SinkSlow, "x").with_status(503));
+        assert_eq!(json!(reason), json!({ "code": "sink_slow", "detail": "x", "status": 503 }));
     }
 
     #[test]
@@ -554,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_has_no_control_characters_even_if_an_older_node_sent_it() {
+    fn a_reason_has_no_control_characters_even_if_another_node_sent_them() {
         let sent = json!({ "code": "source_closed", "detail": "bye\u{1b}[2J\nINFO forged" });
         assert_eq!(serde_json::from_value::<Reason>(sent).unwrap().detail, r"bye\u{1b}[2J\nINFO forged");
     }
