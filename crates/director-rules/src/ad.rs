@@ -48,15 +48,13 @@ pub struct Ad {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub flows: BTreeMap<FlowId, Token>,
     /// How long the service is offered to clients after its last advertisement. Zero means that the service is
-    /// unhealthy: it keeps its paths, but is not offered. A director of release 0.2.0 takes such an ad as expired.
+    /// unhealthy: it keeps its paths, but is not offered.
     #[serde(default = "default_ttl")]
     pub ttl: Span,
-    /// Whether the service is an origin or a cache. The default is not sent, because directors of release 0.3.0 reject
-    /// the field.
+    /// Whether the service is an origin or a cache.
     #[serde(default, skip_serializing_if = "ServiceRole::is_origin")]
     pub role: ServiceRole,
-    /// Whether the service requires a token from its clients. Directors of release 0.4.0 reject the field from a service,
-    /// and drop it from an ad that they pass on. The complete ad compares greater, and so replaces such a copy.
+    /// Whether the service requires a token from its clients.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_token: bool,
 }
@@ -140,9 +138,9 @@ impl Ad {
         !self.serves.is_empty() || !self.flows.is_empty()
     }
 
-    /// Whether a Tenure node sent the ad. A node of release 0.2.0 can be recognised only while it holds a flow.
+    /// Whether a Tenure node sent the ad.
     pub(super) fn is_of_a_node(&self) -> bool {
-        self.serves.is_empty() && (!self.flows.is_empty() || self.instance.starts_with(NODE_INSTANCE_PREFIX))
+        self.serves.is_empty() && self.instance.starts_with(NODE_INSTANCE_PREFIX)
     }
 
     /// Whether this ad is a service's, and `node` is the ad of a different process that is a node.
@@ -151,15 +149,9 @@ impl Ad {
     }
 
     /// Whether `node` must move to another name when this ad arrives under its name. That includes a service's
-    /// withdrawal, unless it cannot be told from the ad of a restarted node of release 0.2.0.
+    /// withdrawal.
     pub(super) fn displaces(&self, node: &Ad) -> bool {
-        let is_withdrawal = !self.offers() && !self.is_of_a_node();
-        self.is_of_a_service_beside(node) || is_withdrawal && node.instance.starts_with(NODE_INSTANCE_PREFIX)
-    }
-
-    /// Whether `copy` is this ad, or is this ad after a director of release 0.4.0 has passed it on.
-    pub(super) fn is_copied_in(&self, copy: &Ad) -> bool {
-        self == copy || self.require_token && Ad { require_token: false, ..self.clone() } == *copy
+        node.is_of_a_node() && !self.is_of_a_node() && !self.is_of_the_same_process(node)
     }
 
     pub(super) fn is_of_the_same_process(&self, other: &Ad) -> bool {

@@ -84,7 +84,7 @@ impl Ads {
                 // service name.
                 ad.started = held.ad.started.saturating_add(1);
             }
-            if !ad.is_copied_in(&held.ad) && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
+            if ad != held.ad && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
                 return Err(AdRejection::Older(held.ad.generation));
             }
         }

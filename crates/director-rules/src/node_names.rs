@@ -1,14 +1,13 @@
 //! Lets a node and a service have the same name, as they do if both are named after their host.
 //!
-//! The service keeps the name, and directors store the node's advertisement under the name with [`NODE_SUFFIX`]. That is
-//! an ordinary service name, so directors of release 0.2.0 replicate both advertisements too.
+//! The service keeps the name, and directors store the node's advertisement under the name with [`NODE_SUFFIX`].
 
 use tenure_document::id::ServiceName;
 
 /// The suffix of the name under which a node is stored if a service has the node's name.
 pub const NODE_SUFFIX: &str = ".tenure-node";
 /// The start of a node's `instance`. It identifies a node that holds no flow, whose advertisement would otherwise look
-/// like a service's withdrawal. A new field could not do this, because directors of release 0.2.0 would reject it.
+/// like a service's withdrawal.
 pub const NODE_INSTANCE_PREFIX: &str = "tenure-node:";
 
 /// Returns the name of the node whose advertisement is stored under `name`.

@@ -232,7 +232,7 @@ fn a_director_does_not_redirect_a_client_back_to_itself() {
 fn a_node_and_a_service_can_advertise_under_the_same_name() {
     let flow: tenure_document::id::FlowId = "f".parse().unwrap();
     let flows = [(flow.clone(), Token::first(1, 1))].into();
-    let node = Ad { instance: "of release 0.2.0".to_owned(), started: 7, generation: 1, flows, ..ad("node", &[]) };
+    let node = Ad { instance: format!("{NODE_INSTANCE_PREFIX}1"), started: 7, generation: 1, flows, ..ad("node", &[]) };
     for (started, is_node_first) in [(0, true), (0, false), (1 << 40, true), (1 << 40, false)] {
         let (mut first, mut second) = pair();
         let service = Ad { instance: "s".to_owned(), started, ..ad("service", &["/x"]) };
@@ -306,13 +306,4 @@ fn the_paths_of_a_service_stay_reserved_throughout_its_planned_downtime() {
         down(&mut restarted, 2, seconds);
         assert_eq!(sent_to(&restarted, at(2), "/x/a"), "root");
     }
-}
-
-#[test]
-fn a_required_token_is_announced_even_if_an_older_director_has_passed_the_advertisement_on() {
-    let (mut director, _) = pair();
-    let complete = Ad { instance: "i".to_owned(), generation: 1, require_token: true, ..ad("s", &["/x"]) };
-    director.receive(at(0), name("s"), Ad { require_token: false, ..complete.clone() }).unwrap();
-    assert_eq!(director.receive(at(0), name("s"), complete), Ok(()));
-    assert_eq!(redirect(&director, "/x/a").unwrap().namespace.unwrap(), "namespace=/x, require-token=true");
 }

@@ -24,7 +24,7 @@
 //! - `a_downtime_keeps_its_paths`: Every director reports the downtime for the paths of a service that has withdrawn or
 //!   died during the downtime, even after all directors restart.
 //! - `writes_reach_the_origin`: Every director offers a live origin for writes, whatever state the caches are in.
-//! - `reads_prefer_caches`: For a read, every director of this release offers all available caches, and then the origin.
+//! - `reads_prefer_caches`: For a read, every director offers all available caches, and then the origin.
 
 use std::collections::{BTreeMap, BTreeSet};
 

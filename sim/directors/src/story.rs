@@ -217,7 +217,7 @@ impl Story {
     /// A node and a service start under one name, on an unreliable network. Returns the number of the service.
     fn namesakes(&mut self) -> Result<usize, String> {
         self.world.network = Network { trouble: self.below(300) as u64, ..Network::default() };
-        let instance = [NODE_INSTANCE_PREFIX, "of release 0.2.0"][self.below(2)].to_owned();
+        let instance = format!("{NODE_INSTANCE_PREFIX}{}", self.below(2));
         let flows = [("other".parse().expect("an id"), Token::first(1, 1))].into();
         let node = Ad { instance, started: 7, generation: 1, flows, ..Ad::new(url("node", 0), BTreeSet::new()) };
         let started = [0, self.world.now.0][self.below(2)];
