@@ -125,7 +125,7 @@ impl Backlogs {
         let (record, mut bytes) =
             (RecordHead { flow: id.clone(), key, kind: RecordKind::Parcel(offered.parcel, state) }, Vec::new());
         let payload = record.payload(&entries);
-        format::write(PARCEL_SEGMENT, RecordHead::version_of(&payload), &payload, &mut bytes);
+        format::write(PARCEL_SEGMENT, &payload, &mut bytes);
         let records = offered.through.since(head.offset).records;
         Some(Parcel { bytes, records, flow: record.flow, key, offered, arrived, context, is_repeat: earlier.is_some() })
     }

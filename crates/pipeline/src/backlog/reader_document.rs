@@ -11,8 +11,7 @@ use tenure_document::flow::{
 };
 use tracing::warn;
 
-/// The name under which the format is stored among the parameters. Release 0.4.0 finds no column for this name, and
-/// keeps the value when it spools or forwards the stretch.
+/// The name under which the format is stored among the parameters. No column can refer to this name.
 const FORMAT_NAME: &str = "\0format";
 
 /// The names and values of the parameters that columns store, and the JSON of a [`StoredFormat`].
@@ -30,7 +29,7 @@ struct StoredFormat {
 pub(super) enum ReaderDocument {
     /// This form shares the flow's memory. Only its [`StoredValues`] leave the process.
     Complete(Spec),
-    /// It has no format if release 0.4.0 has read the entries.
+    /// It has no format in a spool that release 0.4.0 has written.
     Stored(StoredValues),
 }
 

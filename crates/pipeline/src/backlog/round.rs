@@ -108,7 +108,7 @@ impl Round {
     }
 
     pub(super) async fn write(self, log: &mut SpoolLog) -> io::Result<()> {
-        let ranges = log.append(self.payloads, RecordHead::version_of).await?;
+        let ranges = log.append(self.payloads).await?;
         for ((flow, key, saved), range) in self.effects.into_iter().zip(ranges) {
             let mut flow = flow.lock();
             let Some(stretch) = flow.stretch(key) else { continue };

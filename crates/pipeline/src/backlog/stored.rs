@@ -155,16 +155,4 @@ impl RecordHead {
     pub(super) fn parse(payload: &[u8]) -> Option<(RecordHead, &[u8])> {
         postcard::take_from_bytes(payload).ok()
     }
-
-    /// Returns the lowest format version that can hold a payload, so that release 0.4.0 still reads the backlogs that it
-    /// knows. Version 2 adds the metadata of brokers' messages, and the stretches of feeds that resume.
-    pub(super) fn version_of(payload: &[u8]) -> u8 {
-        let is_new = RecordHead::parse(payload).is_some_and(|(head, entries)| match head.kind {
-            RecordKind::State(state) | RecordKind::Parcel(_, state) if state.overlap == ReaderOverlap::Requested => {
-                true
-            }
-            _ => FeedEntry::all(entries).any(|(entry, _)| matches!(entry, FeedEntry::Broker(_))),
-        });
-        if is_new { 2 } else { 1 }
-    }
 }

@@ -13,15 +13,17 @@ use memchr::memmem;
 use super::SegmentId;
 
 const MARKER: [u8; 3] = *b"\xf5TS";
+/// The format version that this release writes.
+const VERSION: u8 = 2;
 /// The format versions that this release reads.
-pub(crate) const SPOOL_FORMAT_VERSIONS: RangeInclusive<u8> = 1..=2;
+pub(crate) const SPOOL_FORMAT_VERSIONS: RangeInclusive<u8> = 1..=VERSION;
 pub(crate) const HEADER_BYTES: usize = 16;
 
 /// Appends a record to `out`.
-pub(crate) fn write(segment: SegmentId, version: u8, payload: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn write(segment: SegmentId, payload: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.extend(MARKER);
-    out.push(version);
+    out.push(VERSION);
     out.extend((payload.len() as u32).to_le_bytes());
     out.extend(crc32c(payload).to_le_bytes());
     out.extend(crc32c_append(segment.0 as u32, &out[start..]).to_le_bytes());

@@ -92,13 +92,8 @@ impl SpoolLog {
         Ok(())
     }
 
-    /// Appends one record for each payload, and returns their ranges once all are durable. `version_of` returns a
-    /// payload's format version.
-    pub(crate) async fn append(
-        &mut self,
-        payloads: Vec<Vec<u8>>,
-        version_of: fn(&[u8]) -> u8,
-    ) -> io::Result<Vec<SpoolRange>> {
+    /// Appends one record for each payload, and returns their ranges once all are durable.
+    pub(crate) async fn append(&mut self, payloads: Vec<Vec<u8>>) -> io::Result<Vec<SpoolRange>> {
         let max_length = (self.capacity / SEGMENTS).clamp(4096, MAX_SEGMENT_BYTES) as usize;
         let (mut ranges, mut payloads) = (Vec::new(), payloads.into_iter().peekable());
         while payloads.peek().is_some() {
@@ -113,7 +108,7 @@ impl SpoolLog {
             }
             // A buffer that grew by doubling would take up to twice the size of a round.
             let mut bytes = Vec::with_capacity(end - start);
-            fitting.into_iter().for_each(|payload| format::write(segment, version_of(&payload), &payload, &mut bytes));
+            fitting.into_iter().for_each(|payload| format::write(segment, &payload, &mut bytes));
             self.segments.insert(segment, end as u64);
             if let Err(error) = in_time(&*self.world, self.disk.append(segment, start as u32, bytes)).await {
                 // Failed attempts must not fill the spool. A disk that cannot remove the segment has hardly written it.

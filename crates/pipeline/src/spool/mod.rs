@@ -1,6 +1,8 @@
 //! The spool, a log on disk that keeps the backlogs of one node. `docs/concepts/backlogs.md` describes what users see.
 //!
-//! # Format version 1
+//! # Format version 2
+//!
+//! Version 1 is read in the same way. It has no metadata of brokers' messages, and no stretches of feeds that resume.
 //!
 //! The spool is one log for all flows, divided into segments. A segment's name has 16 hexadecimal digits and the
 //! extension `.spool`. The first eight digits number the segment, and the other eight are random. Segments are removed

@@ -146,21 +146,6 @@ async fn a_feed_that_resumes_continues_after_its_spool_when_its_node_is_killed()
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_backlog_that_release_0_4_0_cannot_read_has_format_version_2() {
-    for (spec, version) in [(positioned("opaque"), 1), (flow(), 2)] {
-        let mut stage = in_outage(spec, false).await;
-        advance(1000).await;
-        let old = stage.hand_over().await;
-        let segment = old.disk.0.lock().values().flatten().copied().collect::<Vec<u8>>();
-        let versions = segment.windows(4).filter(|bytes| bytes.starts_with(b"\xf5TS")).map(|bytes| bytes[3]);
-        assert_eq!(versions.max(), Some(version));
-        old.backlogs().release(&stage.spec.id);
-        advance(0).await;
-        assert_eq!(old.backlogs().pack(&stage.spec.id, stage.node.holder).await.unwrap().bytes[3], version);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_backlog_is_stored_if_the_flow_changes_to_a_source_with_other_positions() {
     let mut stage = in_outage(flow(), false).await;
     stage.send(&records(3..=4)).await;
