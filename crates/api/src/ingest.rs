@@ -22,7 +22,7 @@ use tenure_document::{
 };
 use tenure_identity::http::NeighbourClients;
 use tenure_node::{backend::Backend, read_model::ObservedFlow};
-use tenure_sources::ingest::{BodyRejection, IngestRequest, Ingested, Inlets, as_utf8, has_signature, is_compressed};
+use tenure_sources::ingest::{BodyRejection, IngestRequest, Ingested, Inlets, has_signature};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -126,23 +126,18 @@ struct RequestNeeds {
     signature: Option<IngestSignature>,
     /// The headers that the flow's columns store.
     columns: Vec<HeaderName>,
-    /// Whether the codec needs the body in its original character set.
-    reads_raw_bytes: bool,
 }
 
 impl RequestNeeds {
     fn of(document: &Document) -> Option<RequestNeeds> {
         let signature = document.source.get::<Ingest>()?.signature.clone();
         let columns = document.sink.columns().filter_map(|it| it.column.header()?.parse().ok()).collect();
-        Some(RequestNeeds { signature, columns, reads_raw_bytes: document.codec.reads_raw_bytes() })
+        Some(RequestNeeds { signature, columns })
     }
 
-    /// Builds the request for the holder. It has no headers if it needs none, so that any release can receive it.
+    /// Builds the request for the holder, with only the headers that the holder needs.
     fn request(&self, token: &str, sent: &HeaderMap, body: Bytes) -> IngestRequest {
         let token = token.to_owned();
-        if self.signature.is_none() && self.columns.is_empty() && !self.reads_raw_bytes && !is_compressed(sent) {
-            return IngestRequest { token, headers: HeaderMap::new(), body: as_utf8(body, sent) };
-        }
         let is_needed = |name: &HeaderName| {
             [header::CONTENT_ENCODING, header::CONTENT_TYPE].contains(name)
                 || self.columns.contains(name)

@@ -22,10 +22,7 @@ use tenure_system::{secret, secret::is_same};
 use tokio::sync::{mpsc, oneshot};
 
 use self::body::UnpackBudget;
-pub use self::{
-    body::{as_utf8, is_compressed},
-    signature::has_signature,
-};
+pub use self::signature::has_signature;
 pub use crate::admission::BodyRejection;
 
 /// Maximum number of request bodies queued for one flow.

@@ -56,13 +56,8 @@ impl UnpackBudget {
     }
 }
 
-/// True if the request has a `Content-Encoding` other than `identity`, whether or not it is supported.
-pub fn is_compressed(headers: &HeaderMap) -> bool {
-    content_compression(headers) != Ok(None)
-}
-
 /// Converts the body to UTF-8 if its byte order mark or `Content-Type` indicates another encoding.
-pub fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
+fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
     let named = headers.get(CONTENT_TYPE).and_then(|value| charset(value.to_str().ok()?));
     to_utf8(&body, named).map_or(body, Bytes::from)
 }
