@@ -2,7 +2,7 @@
 //!
 //! Several holders run at the same time, and each can freeze between any two requests. A commit can arrive late or
 //! twice, and its response can be lost. A loader removes files at any time. Each batch has one row and one rejected
-//! record. The first holder may use format version 1, as a node of release 0.4.0 can.
+//! record. The bucket may begin with the files of format version 1.
 //!
 //! The model verifies these properties:
 //!
@@ -17,8 +17,8 @@ mod holder;
 use std::{collections::BTreeMap, fmt};
 
 use stateright::{Model, Property};
-use tenure_document::token::Token;
-use tenure_sink_rules::files::{FileCommit, FileFormat, RejectedPart};
+use tenure_document::token::{Holder, Token};
+use tenure_sink_rules::files::{FileClaim, FileCommit, FileFormat, RejectedPart};
 
 use self::holder::HolderStage;
 use crate::explore::Story;
@@ -41,8 +41,8 @@ pub enum FileProtocol {
     PublishingFirst,
     /// An upload can be completed twice, like a copy of a hidden object.
     RepeatablePublishing,
-    /// A claim adopts the files of version 1 without a seal.
-    NoSeal,
+    /// A claim trusts a state of version 1, and ignores the later files.
+    NoAdoption,
 }
 
 /// A protocol, and the size of the system that runs it.
@@ -54,11 +54,11 @@ pub struct FileModel {
     pub holders: usize,
     /// The number of records in the feed.
     pub records: u64,
-    /// Whether the first holder uses format version 1.
+    /// Whether the bucket begins with the first record in format version 1.
     pub is_upgrade: bool,
 }
 
-/// A file's footer, and its row unless it is a seal or the file of a claim.
+/// A file's footer, and its row unless it is the file of a claim in version 1.
 type StoredFile = (FileCommit, Option<u64>);
 /// A conditional write of the state: the expected state and the new one. Two versions never have the same content.
 type StateWrite = (Option<FileCommit>, FileCommit);
@@ -134,13 +134,25 @@ impl FileModel {
 }
 
 impl FileWorld {
-    /// Creates a file unless its number is taken, and returns the footer of the file with that number.
-    fn create(&mut self, file: StoredFile) -> FileCommit {
-        let number = file.0.file;
-        if !self.files.contains_key(&number) {
-            self.show(file);
+    /// Returns the files of a claim and of a batch in version 1. The state object is a copy of the first footer.
+    fn of_version_1() -> FileWorld {
+        let token = Token::first(1, 0);
+        let claim = FileClaim { token, holder: Holder(u128::MAX), origin: 0, about: Some(""), carried: &[] };
+        let mut state = claim.after(None, 0).expect("the first claim succeeds");
+        (state.version, state.file, state.is_adopting) = (FileFormat::FenceInFiles, 1, false);
+        let mut batch = state.next_batch(Some("1"), true, u64::MAX, 0);
+        batch.rejected = 1;
+        FileWorld {
+            parts: [(
+                (usize::MAX, batch.revision()),
+                RejectedPart { records: 0..1, revision: batch.revision(), token },
+            )]
+            .into(),
+            files: [(1, (state.clone(), None)), (2, (batch, Some(1)))].into(),
+            state: Some(state),
+            confirmed: 1,
+            ..FileWorld::default()
         }
-        self.files[&number].0.clone()
     }
 
     fn show(&mut self, file: StoredFile) {
@@ -185,7 +197,8 @@ impl Model for FileModel {
 
     fn init_states(&self) -> Vec<FileWorld> {
         let (stages, delayed) = (vec![HolderStage::Starting; self.holders], vec![None; self.holders]);
-        vec![FileWorld { stages, delayed, ..FileWorld::default() }]
+        let bucket = if self.is_upgrade { FileWorld::of_version_1() } else { FileWorld::default() };
+        vec![FileWorld { stages, delayed, ..bucket }]
     }
 
     fn actions(&self, _: &FileWorld, steps: &mut Vec<FileStep>) {
@@ -201,13 +214,10 @@ impl Model for FileModel {
                 world.stages[holder] = self.request(&mut world, holder)?;
             }
             FileStep::Timeout(holder) => {
-                let (delayed, next) = match &before.stages[holder] {
-                    HolderStage::Committing(write) => (Some(write.clone()), HolderStage::Checking(write.clone())),
-                    HolderStage::Copying(footer) => (None, HolderStage::Holding(footer.clone())),
-                    _ => return None,
-                };
+                let HolderStage::Committing(write) = &before.stages[holder] else { return None };
                 world = before.clone();
-                (world.delayed[holder], world.stages[holder]) = (delayed, next);
+                world.delayed[holder] = Some(write.clone());
+                world.stages[holder] = HolderStage::Checking(write.clone());
             }
             FileStep::Arrival(holder) => {
                 let write = before.delayed[holder].as_ref()?;

@@ -107,18 +107,6 @@ pub struct FileClaim<'c> {
     pub carried: &'c [String],
 }
 
-/// The next step of a claim that [adopts](FileCommit::adopt) existing files.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Adoption {
-    /// The flow has no files, so the claim is complete.
-    NoFiles,
-    /// Create a file without rows and with this footer, so that a holder of version 1 finds its next number taken. Then
-    /// decide again with the file that has this number.
-    Seal(FileCommit),
-    /// Claim this state instead.
-    ContinueFrom(FileCommit),
-}
-
 /// The outcome of a batch whose conditional write did not report success.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitCheck {
@@ -228,7 +216,6 @@ impl FileCommit {
         if found.has_same_batch(self) {
             CommitCheck::Committed
         } else if (found.revision, found.token, &found.holder) == (previous.revision, previous.token, &previous.holder)
-            && found.version == FileFormat::FenceInState
         {
             CommitCheck::Unchanged
         } else {
@@ -236,25 +223,13 @@ impl FileCommit {
         }
     }
 
-    /// Continues a claim whose state has been written with `is_adopting`. `later` is the footer of the last file, if its
-    /// number is higher than this state's. There can be such a file if the flow has used version 1, or if its state was
+    /// Returns the state that a claim continues from, if it has written this state with `is_adopting` and then finds a
+    /// later file, whose footer is `last`. There can be such a file if the flow has used version 1, or if its state was
     /// deleted.
-    ///
-    /// A holder of version 1 reads the state before each file, and stops if it has version 2. At most one more file can
-    /// therefore arrive, and the seal takes that file's number.
-    pub fn adopt(&self, later: Option<FileCommit>) -> Adoption {
-        match later {
-            None if self.file == 0 => Adoption::NoFiles,
-            // Batches without rows have no file, so the deleted state may have had a higher revision.
-            Some(last) if last.version == FileFormat::FenceInState => {
-                let revision = last.revision.max(self.revision).max(self.at.unsigned_abs());
-                Adoption::ContinueFrom(FileCommit { revision, ..last })
-            }
-            later => {
-                let last = later.unwrap_or_else(|| self.clone());
-                Adoption::Seal(FileCommit { version: FileFormat::FenceInState, is_adopting: false, ..last }.next(true))
-            }
-        }
+    #[must_use]
+    pub fn adopt(&self, last: FileCommit) -> FileCommit {
+        // Batches without rows have no file, so the deleted state may have had a higher revision.
+        FileCommit { revision: last.revision.max(self.revision).max(self.at.unsigned_abs()), ..last }
     }
 
     /// Returns this state as it is once its file has been published.
@@ -330,5 +305,10 @@ mod tests {
         let claimed = claim(2).after(Some(&stored), 0).unwrap();
         assert_eq!((claimed.version, claimed.is_adopting, claimed.revision()), (FenceInState, true, 3));
         assert_eq!((claimed.file, claimed.seq, claimed.position.as_deref()), (2, 1, Some("7")));
+
+        let last = FileCommit { file: 5, seq: 4, position: Some("9".to_owned()), ..stored };
+        let adopted = claim(2).after(Some(&claimed.adopt(last)), 0).unwrap();
+        assert_eq!((adopted.version, adopted.revision()), (FenceInState, 6));
+        assert_eq!((adopted.file, adopted.seq, adopted.position.as_deref()), (5, 4, Some("9")));
     }
 }

@@ -18,13 +18,13 @@
 //! # Format version 1
 //!
 //! In version 1, creating the next numbered file is the commit, and a claim creates a file without rows. The state
-//! object is only a copy of a footer, which may be behind. Release 0.3.0 writes that version, and so does 0.4.0 until
-//! it has learnt that no older node remains. The first claim of version 2 [adopts](FileCommit::adopt) the files.
+//! object is only a copy of a footer, which may be behind. Releases 0.3.0 and 0.4.0 have stored that version. The
+//! first claim of version 2 [adopts](FileCommit::adopt) the files.
 
 mod commit;
 mod rejected;
 
 pub use self::{
-    commit::{Adoption, CommitCheck, FileClaim, FileCommit, FileFormat, StagedFile},
+    commit::{CommitCheck, FileClaim, FileCommit, FileFormat, StagedFile},
     rejected::RejectedPart,
 };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tenure_document::flow::{Reason, reason::Code, spec::FileLayout};
 use tenure_flow_rules::{gap::SinkTime, grant::Grant};
 use tenure_pipeline::sink::ClaimError::{self, Failed, Higher};
-use tenure_sink_rules::files::{Adoption, FileClaim, FileCommit, FileFormat::FenceInState, StagedFile};
+use tenure_sink_rules::files::{FileClaim, FileCommit, FileFormat::FenceInState, StagedFile};
 
 use super::{handle::FlowFiles, log::FileLog, store::ObjectVersion};
 
@@ -86,7 +86,7 @@ pub(super) async fn claim(
     Err(Failed(keeps_changing(log)))
 }
 
-/// Returns the state from which the flow continues, if it has files. See [`FileCommit::adopt`].
+/// Returns the state from which the flow continues, if it has files that `state` does not know of. See [`FileCommit::adopt`].
 async fn adopt(
     flow: &FlowFiles,
     state: &FileCommit,
@@ -94,23 +94,16 @@ async fn adopt(
 ) -> Result<Option<FileCommit>, Reason> {
     let log = flow.log();
     // The flow may have had another layout, but its credentials need not allow that folder.
-    let mut later = match log.with_layout(FileLayout::Hive).last_footer("", state.file).await {
+    let later = match log.with_layout(FileLayout::Hive).last_footer("", state.file).await {
         Err(reason) if reason.code == Code::SinkRefuses => log.last_footer("", state.file).await?,
         found => found?,
     };
-    if let Some(last) = &later {
-        if state.file == 0 && last.version == FenceInState {
-            flow.report_restored_state("its newest file");
-        }
-        *before = Some(last.clone());
+    let Some(last) = later else { return Ok(None) };
+    if state.file == 0 && last.version == FenceInState {
+        flow.report_restored_state("its newest file");
     }
-    loop {
-        match state.adopt(later) {
-            Adoption::NoFiles => return Ok(None),
-            Adoption::ContinueFrom(last) => return Ok(Some(last)),
-            Adoption::Seal(seal) => later = Some(log.create(&seal, flow.schema.file(Vec::new(), &seal)?).await?),
-        }
-    }
+    *before = Some(last.clone());
+    Ok(Some(state.adopt(last)))
 }
 
 /// What became of a committed file.

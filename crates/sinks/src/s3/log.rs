@@ -1,7 +1,5 @@
 //! The objects of one flow: its state and its numbered files.
 
-use bytes::Bytes;
-use serde::Serialize;
 use tenure_document::{
     flow::{
         Reason,
@@ -32,15 +30,6 @@ pub(super) struct FileLog<'l> {
     pub(super) store: &'l ObjectStore,
     pub(super) flow: &'l FlowId,
     pub(super) layout: FileLayout,
-}
-
-/// A state of version 2, as it is stored.
-#[derive(Serialize)]
-struct StoredState<'s> {
-    #[serde(flatten)]
-    state: &'s FileCommit,
-    /// Release 0.3.0 does not check the state's version, but expects a number here. It stops, and quotes this text.
-    lost_file: &'static str,
 }
 
 impl<'l> FileLog<'l> {
@@ -88,8 +77,7 @@ impl<'l> FileLog<'l> {
         state: &FileCommit,
         expected: Option<&ObjectVersion>,
     ) -> Result<Option<ObjectVersion>, Reason> {
-        let lost_file = "this needs Tenure 0.4.0 or later: upgrade this node, and do not delete the object";
-        self.store.replace(&self.state_name(), expected, to_json(&StoredState { state, lost_file })).await
+        self.store.replace(&self.state_name(), expected, to_json(state)).await
     }
 
     /// Reads the flow's current state, in either version.
@@ -117,7 +105,8 @@ impl<'l> FileLog<'l> {
     /// Reads the footer of the last file, if its number is higher than `after`. See [`FileLog::files`].
     pub(super) async fn last_footer(self, from: &str, after: u64) -> Result<Option<FileCommit>, Reason> {
         let Some((number, name)) = self.files(from, after).await?.into_iter().max() else { return Ok(None) };
-        self.existing_footer(&name, number).await.map(Some)
+        let gone = || self.store.error(Code::SinkUnreachable, &name, "the file has just been deleted");
+        self.footer(&name, number).await?.ok_or_else(gone).map(Some)
     }
 
     /// Reads the footer of the last file, if that file is later than `state`. The partitions of earlier days are not
@@ -140,22 +129,6 @@ impl<'l> FileLog<'l> {
     pub(super) async fn has(self, file: &StagedFile) -> Result<bool, Reason> {
         let (folder, name) = file.name.rsplit_once('/').unwrap_or_default();
         Ok(self.store.list(folder, name.trim_end_matches(".parquet")).await?.iter().any(|found| found == name))
-    }
-
-    /// Creates the file for `commit` at once, and returns the footer of the file that has its number afterwards.
-    pub(super) async fn create(self, commit: &FileCommit, file: Bytes) -> Result<FileCommit, Reason> {
-        // This file takes the name that a node with format version 1 would write next.
-        let name = self.with_layout(FileLayout::Plain).name(commit.file);
-        if self.store.create(&name, file).await? {
-            Ok(commit.clone())
-        } else {
-            self.existing_footer(&name, commit.file).await
-        }
-    }
-
-    async fn existing_footer(self, name: &str, number: u64) -> Result<FileCommit, Reason> {
-        let gone = || self.store.error(Code::SinkUnreachable, name, "the file has just been deleted");
-        self.footer(name, number).await?.ok_or_else(gone)
     }
 
     /// Reads the footer of the file with this name and number, if it exists.

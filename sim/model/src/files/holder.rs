@@ -1,9 +1,9 @@
 //! The requests of one holder, in the order in which the `s3` sink sends them.
 
 use tenure_document::token::{Holder, Token};
-use tenure_sink_rules::files::{Adoption, CommitCheck, FileClaim, FileCommit, FileFormat, RejectedPart, StagedFile};
+use tenure_sink_rules::files::{CommitCheck, FileClaim, FileCommit, RejectedPart, StagedFile};
 
-use super::{FileModel, FileProtocol, FileWorld, StateWrite, StoredFile};
+use super::{FileModel, FileProtocol, FileWorld, StateWrite};
 
 /// What a holder does next. A `FileCommit` is the state as the holder knows it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -15,19 +15,13 @@ pub(super) enum HolderStage {
     Claiming(StateWrite),
     /// Lists the files.
     Adopting(FileCommit),
-    /// Creates the file with the second footer.
-    Sealing(FileCommit, FileCommit),
-    /// Stores the next batch's rejected record, and stages its file. In version 1, reads the state first.
+    /// Stores the next batch's rejected record, and stages its file.
     Holding(FileCommit),
     Committing(StateWrite),
     /// Reads the state after a commit that did not report success.
     Checking(StateWrite),
     /// Publishes the file of the second state, which the holder has found or written.
     Publishing(FileCommit, FileCommit),
-    /// Creates a file of version 1.
-    Creating(StoredFile),
-    /// Copies that file's footer to the state object. A timeout skips this.
-    Copying(FileCommit),
     Stopped,
 }
 
@@ -43,23 +37,8 @@ impl FileModel {
             let has_file = stored.as_ref().is_some_and(|stored| stored.staged.is_some());
             if has_file { Recovering((stored, new)) } else { Claiming((stored, new)) }
         };
-        let claim_file = |newest: Option<FileCommit>| match claim.after(newest.as_ref(), 0) {
-            Ok(mut new) if newest.is_none_or(|it| it.version == FileFormat::FenceInFiles) => {
-                // In version 1, a claim takes the next file number.
-                (new.version, new.file, new.is_adopting) = (FileFormat::FenceInFiles, new.file + 1, false);
-                Creating((new, None))
-            }
-            _ => Stopped,
-        };
-        let adopt = |world: &mut FileWorld, state: FileCommit, later| match state.adopt(later) {
-            Adoption::NoFiles => claimed(world, state),
-            Adoption::Seal(seal) if self.protocol == FileProtocol::NoSeal => claim_state(Some(state), Some(&seal)),
-            Adoption::Seal(seal) => Sealing(state, seal),
-            Adoption::ContinueFrom(last) => claim_state(Some(state), Some(&last)),
-        };
         Some(match world.stages[holder].clone() {
             Stopped => return None,
-            Starting if self.is_upgrade && holder == 0 => claim_file(world.newest()),
             Starting => claim_state(world.state.clone(), world.state.as_ref()),
             Recovering(write) => {
                 if self.protocol != FileProtocol::ClaimWithoutPublishing {
@@ -70,14 +49,13 @@ impl FileModel {
             Claiming(write) if !self.write_state(world, &write) => Starting,
             Claiming((_, state)) if state.is_adopting => Adopting(state),
             Claiming((_, state)) => claimed(world, state),
-            Adopting(state) => {
-                let later = world.last_footer(state.file);
-                adopt(world, state, later)
-            }
-            Sealing(state, seal) => {
-                let found = world.create((seal, None));
-                adopt(world, state, Some(found))
-            }
+            Adopting(state) => match world.last_footer(state.file) {
+                Some(last) if self.protocol != FileProtocol::NoAdoption => {
+                    let adopted = state.adopt(last);
+                    claim_state(Some(state), Some(&adopted))
+                }
+                _ => claimed(world, state),
+            },
             Holding(held) => self.begin_batch(world, holder, held)?,
             Committing(write) if self.write_state(world, &write) => Publishing(write.1.clone(), write.1),
             Committing(write) => Checking(write),
@@ -94,19 +72,6 @@ impl FileModel {
                 world.confirmed = world.confirmed.max(held.seq);
                 Holding(held)
             }
-            Creating(file) => match world.create(file.clone()) {
-                found if found == file.0 => Copying(found),
-                found if file.1.is_none() => claim_file(Some(found)),
-                _ => Stopped,
-            },
-            Copying(footer) => {
-                if world.state.as_ref().is_none_or(|it| it.version == FileFormat::FenceInFiles && it.file < footer.file)
-                {
-                    world.state = Some(footer.clone());
-                }
-                world.confirmed = world.confirmed.max(footer.seq);
-                claimed(world, footer)
-            }
         })
     }
 
@@ -117,15 +82,8 @@ impl FileModel {
         }
         let mut new = held.next_batch(Some(&row.to_string()), true, holder as u64 + 1, 0);
         new.rejected += 1;
-        let is_later = |state: &FileCommit| state.version != new.version || state.file >= new.file;
-        if new.version == FileFormat::FenceInFiles && world.state.as_ref().is_some_and(is_later) {
-            return Some(Stopped);
-        }
         let part = RejectedPart { records: held.rejected..new.rejected, revision: new.revision(), token: new.token };
         world.parts.insert((holder, part.revision), part);
-        if new.version == FileFormat::FenceInFiles {
-            return Some(Creating((new, Some(row))));
-        }
         let upload = format!("{holder}.{row}");
         world.staged.insert(upload.clone(), (new.clone(), Some(row)));
         new.staged = Some(Box::new(StagedFile { upload, ..StagedFile::default() }));

@@ -28,9 +28,9 @@ fn removing_any_rule_of_the_file_protocol_violates_an_invariant() {
         (FileProtocol::ClaimWithoutPublishing, EACH_ROW_ONCE),
         (FileProtocol::PublishingFirst, EACH_ROW_ONCE),
         (FileProtocol::RepeatablePublishing, EACH_ROW_ONCE),
-        (FileProtocol::NoSeal, EACH_ROW_ONCE),
+        (FileProtocol::NoAdoption, EACH_ROW_ONCE),
     ] {
-        let model = FileModel { protocol, holders: 2, records: 2, is_upgrade: protocol == FileProtocol::NoSeal };
+        let model = FileModel { protocol, holders: 2, records: 2, is_upgrade: protocol == FileProtocol::NoAdoption };
         let found = explore::until_breaks(model, property);
         assert!(found.broken.iter().any(|(name, _)| *name == property), "{protocol:?}: {found}");
     }

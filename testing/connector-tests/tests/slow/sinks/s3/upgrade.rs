@@ -16,7 +16,7 @@ async fn a_flow_continues_from_version_1_after_its_files_were_deleted() {
 
     let (sink, g) = (lake.open(json!({})), grant("f", 2, 2));
     assert_eq!(sink.claim(&g).await, claimed(1, Some("1")));
-    assert_eq!((lake.state()["version"].as_u64(), lake.files()), (Some(2), 1), "an empty file takes the next number");
+    assert_eq!((lake.state()["version"].as_u64(), lake.files()), (Some(2), 0));
     assert_eq!(write(&sink, &g, 2, rows([2])).await, committed(1, 0));
-    assert_eq!((lake.state()["file"].as_u64(), lake.numbers()), (Some(4), vec![2]));
+    assert_eq!((lake.state()["file"].as_u64(), lake.numbers()), (Some(3), vec![2]));
 }
