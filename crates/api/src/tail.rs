@@ -36,12 +36,11 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time between lines, so that an idle connection stays open and a dead one is detected.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-// Unknown parameters are ignored, as they were in release 0.3.0.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct TailQuery {
     /// With `true`, send all records as the upstream sent them, including those that are filtered out or repeated. The
-    /// response then has the header `Tenure-Tail-Raw`. A server of release 0.3.0 omits the header, and sends rows.
+    /// response then has the header `Tenure-Tail-Raw`.
     raw: Option<bool>,
 }
 

@@ -115,7 +115,7 @@ pub struct Flow {
     /// The latest requests that have changed the flow's desired state or position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actions: Option<Box<FlowActions>>,
-    /// The latest `flow acknowledge`. It is not among the `actions`, so that release 0.4.0 can still read the record.
+    /// The latest `flow acknowledge`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledged: Option<Box<Stamped<AcknowledgedLoss>>>,
     /// The oldest release that can read this record, unless [`Release::PREVIOUS`] can. [`Flow::marked`] sets it.
@@ -185,7 +185,7 @@ pub struct Node {
     pub features: Features,
     /// The ID of the store lease that backs this session.
     pub lease: u64,
-    /// The results of the node's own health checks. `None` for release 0.2.0 and earlier.
+    /// The results of the node's own health checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_check: Option<SelfCheck>,
 }
@@ -315,8 +315,7 @@ pub enum Why {
     HolderGone {
         /// The holder that was lost.
         node: NodeName,
-        /// Whether the holder still had a session, but did not hand the flow over in time. This is a field, rather than
-        /// a new enum variant, so that release 0.2.0 can still read the assignment.
+        /// Whether the holder still had a session, but did not hand the flow over in time.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         timed_out: bool,
         /// Whether the servers saw that the holder's process had died.
@@ -336,8 +335,7 @@ pub enum Why {
     Balance {
         /// The previous holder.
         node: NodeName,
-        /// The busier node, if the move was part of a swap of flows between two nodes. A swap is recorded in this
-        /// field, rather than as a new enum variant, so that release 0.1.0 can still read the assignment.
+        /// The busier node, if the move was part of a swap of flows between two nodes.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         busy: Option<NodeName>,
     },
@@ -350,8 +348,8 @@ pub enum Why {
     Standby {
         /// The previous holder.
         node: NodeName,
-        /// True if a holder of release 0.4.0 has tested its standby. Otherwise, the previous holder had lost its
-        /// connection or missed records.
+        /// True only in a history that release 0.4.0 has stored, for a move that tested the standby. Otherwise, the
+        /// previous holder had lost its connection or missed records.
         is_trial: bool,
     },
     /// An operator requested that the flow move to this node.

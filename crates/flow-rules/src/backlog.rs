@@ -50,8 +50,8 @@ pub fn is_live(flow: &Document) -> bool {
     has_backlog(flow) && !sends_position(flow)
 }
 
-/// True if only a forced stop may discard the flow's backlog. Programs rely on removing a feed that resumes, or an MQTT
-/// flow, without force, because such flows had no backlog up to release 0.4.0.
+/// True if only a forced stop may discard the flow's backlog. A feed that resumes, or an MQTT flow, can be removed
+/// without force.
 pub fn protects_backlog(flow: &Document) -> bool {
     !has_backlog(flow) || is_live(flow) && !flow.source.capabilities().keeps_position
 }

@@ -166,7 +166,7 @@ pub enum ConnectionLimit {
 }
 
 /// What a holder knew about the second connection when it handed the flow over. The next holder relies on it only if the
-/// two could not compare their records, as with a holder of release 0.4.0.
+/// two could not compare their records, for example because one node could not reach the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Coverage {

@@ -19,7 +19,7 @@ use crate::{
 
 /// The prefix of every API token.
 const TOKEN_PREFIX: &str = "tenure1";
-/// The role in a read-only token with labels. A node of release 0.4.0 rejects it instead of ignoring the labels.
+/// The role in a read-only token with labels.
 const LABELLED_ROLE: &str = "labelled";
 const SECONDS_PER_DAY: u64 = 86_400;
 

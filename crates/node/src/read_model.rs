@@ -737,9 +737,8 @@ impl<'a> ObservedFlow<'a> {
         }
         all.add(self.data.into_iter().flat_map(DataHealth::counted));
         all.add(self.continuity_warning.clone());
-        let has_notice = all.kinds().any(|kind| kind.class() == CodeClass::Notice);
         // The server's reason can be older than the holder's problem, because it survives retries and moves.
-        let main = self.reason.clone().filter(|reason| !(reason.code == Code::Notice && has_notice)).map(|reason| {
+        let main = self.reason.clone().filter(|reason| reason.code != Code::Notice).map(|reason| {
             let (count, for_ms) = all.take(reason.code).map_or((None, None), |known| (known.count, known.for_ms));
             FlowProblem { reason, count, for_ms: for_ms.max(self.reason_for.map(|age| age.as_millis() as u64)) }
         });

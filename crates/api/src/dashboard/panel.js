@@ -2,7 +2,7 @@
 
 import { catalogLink, labelLink, withoutPanel, nodeLink, searchLink } from "./address.js";
 import { actionButton } from "./actions.js";
-import { request, cluster, nodeNamed, otherDataProblems, summarise } from "./cluster.js";
+import { request, cluster, nodeNamed, summarise } from "./cluster.js";
 import { byId, element, errorText, show, withCode } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { followGaps, gapSection } from "./gaps.js";
@@ -60,8 +60,7 @@ function flowDetails(flow) {
       "div",
       stoppedBy(flow),
       reason && reasonBox(reason, condition),
-      // An older server does not send `problems`.
-      (flow.problems ?? otherDataProblems(flow, reason)).filter(({ code, detail }) => code !== reason?.code || detail !== reason.detail).map((problem) => reasonBox(problem, "notable")),
+      flow.problems.filter(({ code, detail }) => code !== reason?.code || detail !== reason.detail).map((problem) => reasonBox(problem, "notable")),
       flow.missing_row && missingRow(flow),
     ),
     element("div.buttons", actionButton(runs ? "suspend" : "resume"), runs && [actionButton("restart"), actionButton("move")], seekButton(flow)),

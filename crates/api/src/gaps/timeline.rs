@@ -22,7 +22,7 @@ use crate::{
 
 /// The explanation for a flow that has no row in a readable ledger.
 pub(super) const NOTHING_RECORDED: &str = "the flow's database has no gaps for it yet; recording begins when a node \
-    of release 0.3.0 or later starts the flow";
+    starts the flow";
 
 /// The period for which gaps are shown.
 #[derive(Clone, Copy)]

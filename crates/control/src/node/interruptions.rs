@@ -149,11 +149,11 @@ fn assigned(arrived: Moment, order: &InboxOrder) -> Interruption {
         Why::Released => of(GapKind::Planned, "the previous holder shut down or released the flow".to_owned(), None),
         Why::Resumed => Interruption { reason: reasons::SUSPENDED, ..of(GapKind::Stopped, SUSPENDED.to_owned(), None) },
         // If the previous holder's last write failed, the flow stopped storing records before it stopped reading.
-        Why::Standby { is_trial: false, .. } => {
+        Why::Standby { .. } => {
             let unread_since = order.assignment.unread_since.filter(|_| order.assignment.fenced_before.alone);
             Interruption { unread_since, ..of(GapKind::Failure, why.to_string(), unread_since.and(Some(arrived))) }
         }
-        Why::Draining { .. } | Why::Balance { .. } | Why::Requirement { .. } | Why::Standby { .. } | Why::Requested => {
+        Why::Draining { .. } | Why::Balance { .. } | Why::Requirement { .. } | Why::Requested => {
             let unread_since = order.assignment.unread_since.filter(|_| order.assignment.fenced_before.alone);
             let moved = of(GapKind::Planned, format!("the flow was moved: {why}"), unread_since.and(Some(arrived)));
             Interruption { unread_since, ..moved }

@@ -34,7 +34,7 @@ pub enum CheckKind {
 #[serde(transparent)]
 pub struct Needs(u64);
 
-/// The health information that a node publishes in its record. Nodes running release 0.2.0 do not publish it.
+/// The health information that a node publishes in its record.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SelfCheck {
@@ -78,7 +78,7 @@ pub struct RefusedNode {
 pub struct Failure {
     /// The flow that was checked.
     pub flow: FlowId,
-    /// What was checked. Release 0.4.0 checks only resources.
+    /// What was checked. The stored record of a stopped node of release 0.4.0 lacks this field.
     #[serde(default)]
     pub kind: CheckKind,
     /// Identifies the check.

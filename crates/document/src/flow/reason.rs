@@ -290,7 +290,7 @@ codes! {
             "The flow moved to its standby because its previous node lost the connection to the upstream, or because that connection missed records."
             "No action is needed."
         StandbyTrial "standby_trial" "Standby was tested"
-            "A node of release 0.4.0 moved the flow to its standby once, to check that the upstream sends every record to both connections."
+            "The flow moved to its standby once, to check that the upstream sends every record to both connections. This cause appears only in a history that release 0.4.0 has stored."
             "No action is needed."
         Asked "asked" "Moved on request"
             "The flow moved because an operator chose this node with `tenure flow move`."

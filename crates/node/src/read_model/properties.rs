@@ -322,17 +322,17 @@ fn report_data(server: &mut Server, epoch: u64, reason: Option<Code>, data: Opti
 }
 
 #[test]
-fn the_problems_of_a_flow_are_listed_even_if_its_holder_reports_only_a_reason() {
+fn the_problems_of_a_flow_include_its_reason_and_its_data_problems() {
     let mut server = server_with_a_running_flow();
     let problems = vec![Reason::new(Code::RecordsMissing, "x")];
     let damaged = DataHealth { problems, missing: Some(231), ..DataHealth::GOOD };
-    report_data(&mut server, 1, Some(Code::Notice), Some(damaged));
+    report_data(&mut server, 1, Some(Code::BadRecords), Some(damaged));
     let listed = |server: &Server| {
         let snapshot = server.model.snapshot();
         let problems = snapshot.flows_with_reason(server.now).flat_map(|flow| flow.problems(server.now));
         Vec::from_iter(problems.map(|it| (it.reason.code, it.count)))
     };
-    assert_eq!(listed(&server), [(Code::Notice, None), (Code::RecordsMissing, Some(231))]);
+    assert_eq!(listed(&server), [(Code::BadRecords, None), (Code::RecordsMissing, Some(231))]);
     report_data(&mut server, 1, None, None);
     assert_eq!(listed(&server), []);
     server.perform(Step::Wait(13_000));

@@ -176,13 +176,10 @@ fn a_new_server_learns_from_the_holder_how_long_a_flow_has_been_failing() {
         local.reason = Some(Reason::new(code, "x"));
         holder.observe(at(now), &local);
     }
-    let of_release_0_3_0 = HolderFacts { failure: None, ..facts(&holder, 100) };
-    for (reported, seconds) in [(facts(&holder, 100), 61), (of_release_0_3_0, 1)] {
-        let mut server = FlowMemory::default();
-        server.note_facts(at(100), &reported, true);
-        server.note_reason(at(100), FlowCondition::Retrying, Some(Code::SourceUnreachable));
-        assert_eq!(server.reason_age(at(101), Code::SourceUnreachable), Some(Duration::from_secs(seconds)));
-    }
+    let mut server = FlowMemory::default();
+    server.note_facts(at(100), &facts(&holder, 100), true);
+    server.note_reason(at(100), FlowCondition::Retrying, Some(Code::SourceUnreachable));
+    assert_eq!(server.reason_age(at(101), Code::SourceUnreachable), Some(Duration::from_secs(61)));
 }
 
 #[test]

@@ -11,7 +11,7 @@ fn node(number: usize) -> NodeSlot {
         name: NodeName::new(&format!("n{number:03}")).unwrap(),
         session: SessionId(number as u64 + 1),
         labels: Labels::new(),
-        release: Release(0, 1, 0),
+        release: Release(1, 1, 0),
         features: Features::default(),
         capacity: None,
         state: SlotState::Open,
@@ -125,12 +125,12 @@ fn a_move_request_is_rejected_if_the_target_is_full_draining_or_lacks_a_label() 
 #[test]
 fn a_flow_is_not_placed_on_a_node_that_is_too_old_to_read_the_flow_document() {
     let mut view = world(2, [Location::Nowhere(Why::New), on(0)]);
-    view.requires.push(Require { release: Release(0, 2, 0), ..Require::default() });
+    view.requires.push(Require { release: Release(1, 2, 0), ..Require::default() });
     view.flows[0].require = 1;
-    let older = "f000000: no place: the flow's document needs release 0.2.0 or later, but all otherwise eligible \
+    let older = "f000000: no place: the flow's document needs release 1.2.0 or later, but all otherwise eligible \
         nodes run an older release";
     assert_eq!(planned(&view).unplaced.iter().map(ToString::to_string).collect::<Vec<_>>(), [older]);
-    view.nodes[0].release = Release(0, 2, 0);
+    view.nodes[0].release = Release(1, 2, 0);
     assert_eq!(lines(&planned(&view))[0], "f000000: -> n000 (new)");
 }
 
@@ -390,9 +390,9 @@ prop_compose! {
         }
         // Upgrade every second node. Flows that require the last zone also need the newer release, so only the upgraded
         // nodes can run them.
-        view.nodes.iter_mut().step_by(2).for_each(|node| node.release = Release(0, 2, 0));
+        view.nodes.iter_mut().step_by(2).for_each(|node| node.release = Release(1, 2, 0));
         view.requires.extend((0..ZONES.len()).map(zone).map(labelled));
-        view.requires[ZONES.len()].release = Release(0, 2, 0);
+        view.requires[ZONES.len()].release = Release(1, 2, 0);
         view.spreads = 4;
         for (flow, (weight, require, spread, _, _, request)) in view.flows.iter_mut().zip(flows) {
             flow.weight = weight;

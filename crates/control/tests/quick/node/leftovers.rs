@@ -29,7 +29,7 @@ fn receivers_with(phase: Phase, second: Option<SecondState>, unconfirmed: Option
     let mut state = ClusterState::default();
     for n in 1..=4 {
         let record = json!({"holder": n, "boot": "", "home": "", "api": "", "runs_flows": true, "leaving": n == 4,
-            "version": "0.4.0", "lease": n});
+            "version": env!("CARGO_PKG_VERSION"), "lease": n});
         let record = Arc::new(serde_json::from_value(record).unwrap());
         state.nodes.insert(node(&format!("n{n}")), Stored::fresh(record, Revision(n)));
     }

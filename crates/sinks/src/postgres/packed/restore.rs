@@ -5,7 +5,7 @@
 //! are never deleted. A copy that has only some of these rows is incomplete. The number keeps a database's own marker
 //! from completing the marker of a copy that is loaded into it.
 //!
-//! A marker needs no change to the schema, and release 0.4.0 leaves it alone:
+//! A marker needs no change to the schema, and the other users of these tables leave it alone:
 //!
 //! - Its fence has the prefix of a note, so `tenure verify` ignores it.
 //! - Its slot is revoked, and its writer has no transaction, so nothing folds or retires it.

@@ -134,15 +134,15 @@ impl World {
                 && assignment.is_active()
                 && self.can_write(&assignment.node, assignment.session)
             {
-                self.yield_to_standby(&id, &assignment, false);
+                self.yield_to_standby(&id, &assignment);
             }
         }
         true
     }
 
-    fn yield_to_standby(&mut self, id: &FlowId, assignment: &Assignment, is_trial: bool) {
+    fn yield_to_standby(&mut self, id: &FlowId, assignment: &Assignment) {
         let Some(standby) = assignment.standby().filter(|it| self.store.is_live(&it.node, it.session)) else { return };
-        let why = Why::Standby { node: assignment.node.clone(), is_trial };
+        let why = Why::Standby { node: assignment.node.clone(), is_trial: false };
         let next = assignment.next(standby.node.clone(), standby.session, 1, Purpose::Run, assignment.generation, why);
         self.print(format!("{}: hands {id} over to its standby {}", assignment.node, standby.node));
         self.put(vec![Unstamped::Assignment(id.clone(), next)]);
@@ -159,7 +159,7 @@ impl World {
                 self.print(format!("{}: calls off the move of {id}", assignment.node));
                 self.put(vec![Unstamped::Assignment(id.clone(), kept)]);
             }
-            (Phase::Held, SecondState::HasRecords) => self.yield_to_standby(id, assignment, true),
+            (Phase::Held, SecondState::HasRecords) => self.yield_to_standby(id, assignment),
             _ => return false,
         }
         true
