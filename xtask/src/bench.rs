@@ -33,7 +33,7 @@ const SCRIPT_PACKAGES: [(&str, &str); 3] = [("uvloop", "0.24.0"), ("orjson", "3.
 const SCRIPT_VARIABLE: &str = "TENURE_BENCH_PYTHON";
 
 /// The latest release, with which the benchmarks compare the current build.
-const REFERENCE: Need = Need::Release("0.4.0");
+const REFERENCE: Need = Need::Release("0.5.0");
 /// The release that the goals of `slow_feeds` and `failover` refer to.
 const GOAL_REFERENCE: Need = Need::Release("0.3.0");
 

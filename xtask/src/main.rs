@@ -100,16 +100,16 @@ These fetch programs that some tests need, and print the environment variable th
   cargo xtask edc                the control plane of EDC 0.15.1, with Maven
   cargo xtask kafka              Apache Kafka, with Maven
 
-The first eight benchmarks and `sinks` also measure an optimised build of release 0.4.0. `slow_feeds` and `failover`
+The first eight benchmarks and `sinks` also measure an optimised build of release 0.5.0. `slow_feeds` and `failover`
 add 0.3.0, which their goals refer to. `edc` measures the data plane of EDC 0.15.1, and `brokers` measures each broker's
 own client. They read these environment variables, and the header of each one in crates/tenure/benches has the defaults:
 
   TENURE_BENCH_ROUNDS          the number of paired rounds (default 5, 3 for brokers, or 1 for snapshot and
                                instructions)
   TENURE_BENCH_RELEASES        the releases to compare with, separated by commas, or `none`
-  TENURE_BENCH_CONTESTANTS     some of current,packed,0.4.0 (slow_feeds, instructions, codecs, snapshot, soak);
+  TENURE_BENCH_CONTESTANTS     some of current,packed,0.5.0 (slow_feeds, instructions, codecs, snapshot, soak);
                                `packed` is the current build with `commits: packed`
-  TENURE_RELEASE_0_4_0         an optimised binary of the release, to use instead of building one
+  TENURE_RELEASE_0_5_0         an optimised binary of the release, to use instead of building one
   TENURE_TEST_PROGRAM          another binary to measure as the current build
   TENURE_BENCH_SINK_OPTIONS    fields to add to the current build's sinks, such as {\"linger\": \"1s\"}
   TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, snapshot, soak, edc,

@@ -30,9 +30,10 @@ pub(crate) const RELEASES: &[Release] = &[
     Release { version: "0.1.0", commit: "e3270f691d0a2a20f458ba33c24551dce0f9dbe9", features: &[] },
     Release { version: "0.2.0", commit: "585f7613d493905171510ac17f147198375fc1b9", features: &[] },
     Release { version: "0.3.0", commit: "2b65e3eba34e293d0641df535e993578ce9ae2cc", features: &[] },
+    Release { version: "0.4.0", commit: "74821bf43a9e6291f5bec7d5bc72645ed4967a83", features: &[] },
     Release {
-        version: "0.4.0",
-        commit: "74821bf43a9e6291f5bec7d5bc72645ed4967a83",
+        version: "0.5.0",
+        commit: "87dd0e3e3efa50a6a779ff7ec58fb15bd349b1bc",
         features: &["kafka", "mongodb", "mqtt", "mysql", "nats", "s3"],
     },
 ];

@@ -1,7 +1,7 @@
 //! Benchmarks failover. Kills a node with SIGKILL and measures the time until other nodes have reconnected to its
 //! feeds. As a baseline, a bare reconnect loop runs on the same machine at the same time. The benchmark then moves
 //! flows one at a time. Each round measures four clusters: the current build with the embedded store, the current
-//! build with its store in a durable PostgreSQL database, and releases 0.4.0 and 0.3.0 with the embedded store. Only
+//! build with its store in a durable PostgreSQL database, and releases 0.5.0 and 0.3.0 with the embedded store. Only
 //! one cluster runs at a time, because a cluster that uses more CPU would otherwise slow down the others' failover.
 //! Finally, it measures a handover, a suspend, a claim from a frozen node and a shutdown, and prints their goals.
 //!

@@ -11,7 +11,7 @@ pub(crate) const PACKED: &str = "packed";
 /// The name of the baseline in the results.
 pub(crate) const BASELINE: &str = "baseline";
 /// The latest release, with which the benchmarks compare the current build.
-pub(crate) const RELEASE: &str = "0.4.0";
+pub(crate) const RELEASE: &str = "0.5.0";
 /// The release that the goals of `slow_feeds` and `failover` refer to. Those benchmarks measure it as well.
 pub(crate) const GOAL_RELEASE: &str = "0.3.0";
 

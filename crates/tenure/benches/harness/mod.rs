@@ -7,15 +7,15 @@
 //! | --- | --- | --- |
 //! | `TENURE_BENCH_ROUNDS` | The number of rounds. Each round measures every contestant once. | 5 |
 //! | `TENURE_TEST_PROGRAM` | The binary to measure as the current build. | The binary that cargo built |
-//! | `TENURE_BENCH_RELEASES` | The releases to compare with, separated by commas, or `none`. | `0.4.0` |
-//! | `TENURE_RELEASE_0_4_0` | An optimised binary of that release. `cargo xtask bench` builds one. | |
+//! | `TENURE_BENCH_RELEASES` | The releases to compare with, separated by commas, or `none`. | `0.5.0` |
+//! | `TENURE_RELEASE_0_5_0` | An optimised binary of that release. `cargo xtask bench` builds one. | |
 //! | `TENURE_BENCH_SINK_OPTIONS` | A JSON object of fields to add to the current build's sinks. | `{}` |
 //!
 //! `slow_feeds`, `instructions`, `codecs`, `snapshot` and `soak` also read `TENURE_BENCH_CONTESTANTS`, which selects
-//! the contestants to run, as in `packed,0.4.0`. A contestant is `current`, a release, or `packed`: the current build
+//! the contestants to run, as in `packed,0.5.0`. A contestant is `current`, a release, or `packed`: the current build
 //! with `commits: packed` in its PostgreSQL sinks.
 //!
-//! To compare two builds with each other, name one in `TENURE_TEST_PROGRAM` and the other in `TENURE_RELEASE_0_4_0`.
+//! To compare two builds with each other, name one in `TENURE_TEST_PROGRAM` and the other in `TENURE_RELEASE_0_5_0`.
 //!
 //! Results go to standard output. Progress, including the process IDs to attach a profiler to, goes to standard error.
 

@@ -21,7 +21,7 @@
 //!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite`, `mongodb` and `mysql`.
 //! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,5000,1000` for
 //!   `postgres` and `live`, `10000,1000` for `mysql`, `200` for `busy`, and `1000` for the other shapes.
-//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.4.0,0.3.0`. Only the shapes `postgres`, `live` and
+//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.5.0,0.3.0`. Only the shapes `postgres`, `live` and
 //!   `wss` measure `packed`.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5, but 30 for `packed`, to include
 //!   its periodic update of the fences. Latency is measured afterwards, for half as long.

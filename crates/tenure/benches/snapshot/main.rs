@@ -21,7 +21,7 @@
 //! - `TENURE_BENCH_SHAPES`: the shapes, separated by commas. The default is `postgres`. In `postgres` and `mysql`, one
 //!   node writes to the database that has the snapshot. In `store`, three nodes keep their store in that database, and
 //!   write their rows to a second PostgreSQL server. Install MySQL with `cargo xtask mysql`.
-//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.4.0`. Only the shape `postgres` measures `packed`.
+//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.5.0`. Only the shape `postgres` measures `packed`.
 //! - `TENURE_BENCH_ROUNDS`: the default is 1.
 //! - `TENURE_BENCH_FEEDS`: the number of feeds. The default is 10,000, or 1,000 for `store`.
 //! - `TENURE_BENCH_SNAPSHOT_SECONDS`: how long the snapshot is held. The default is 1,800.

@@ -120,7 +120,7 @@ async fn records_rejected_by_release_0_3_0_can_be_replayed_after_an_upgrade() {
 }
 
 #[tokio::test]
-async fn a_rejected_row_can_be_replayed_after_a_downgrade_to_release_0_4_0() {
+async fn a_rejected_row_can_be_replayed_after_a_downgrade_to_release_0_5_0() {
     let postgres = Postgres::start();
     let url = postgres.database();
     postgres.sql(&url, NARROW_TABLE);
@@ -128,7 +128,7 @@ async fn a_rejected_row_can_be_replayed_after_a_downgrade_to_release_0_4_0() {
     node.apply(&postgres_flow(&url, log_columns())).await;
     post(&node, LOG_LINE).await;
 
-    node.restart_as(released("0.4.0")).await;
+    node.restart_as(released("0.5.0")).await;
     postgres.sql(&url, WIDEN);
     replay(&node, "1 replayed, 0 rejected again");
     assert_eq!(postgres.sql(&url, "SELECT id, msg FROM t"), "3|request body is not JSON");

@@ -39,7 +39,7 @@ async fn edit_record(bed: &Bed, key: &str, field: &str, value: Value) {
     .await;
 }
 
-/// Marks the first flow as one that needs this release, and returns the text with which 0.4.0 is then refused.
+/// Marks the first flow as one that needs this release, and returns the text with which 0.5.0 is then refused.
 async fn need_this_release(bed: &mut Bed) -> String {
     let flow = bed.server.name(0).to_owned();
     let before = bed.flows().await[&flow].generation;
@@ -49,7 +49,7 @@ async fn need_this_release(bed: &mut Bed) -> String {
         let is_known = async || api.flows().await.is_ok_and(|flows| flows[&flow].generation > before);
         until("every server has seen the mark", TIMEOUT, is_known).await;
     }
-    format!("(release 0.4.0) is refused: flow {flow} needs release {THIS_RELEASE}; run release {THIS_RELEASE} on that")
+    format!("(release 0.5.0) is refused: flow {flow} needs release {THIS_RELEASE}; run release {THIS_RELEASE} on that")
 }
 
 /// Makes a server write the first flow's record again. The flow uses no new field, so it loses its mark.
@@ -94,10 +94,10 @@ async fn assert_never_ready(bed: &Bed, node: usize) {
     }
 }
 
-/// Starts `node` with release 0.4.0, and asserts that the cluster refuses it for as long as a flow needs this release.
+/// Starts `node` with release 0.5.0, and asserts that the cluster refuses it for as long as a flow needs this release.
 async fn assert_refused_and_then_accepted(bed: &mut Bed, node: usize) {
     let refusal = format!("the node at 127.0.0.1 {}", need_this_release(bed).await);
-    bed.fleet.plan_mut(node).program = released("0.4.0");
+    bed.fleet.plan_mut(node).program = released("0.5.0");
     bed.fleet.start(node).expect("the process starts");
     assert_never_ready(bed, node).await;
     until_status_says(bed, &refusal).await;
@@ -129,12 +129,12 @@ async fn assert_rollbacks_stall(mut bed: Bed) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_embedded_store_refuses_release_0_4_0_while_a_flow_needs_this_release() {
+async fn the_embedded_store_refuses_release_0_5_0_while_a_flow_needs_this_release() {
     assert_rollbacks_stall(Bed::new(3, 0, &FeedPlan::new(FEEDS)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_store_refuses_release_0_4_0_while_a_flow_needs_this_release() {
+async fn a_database_store_refuses_release_0_5_0_while_a_flow_needs_this_release() {
     let store = Postgres::start();
     let mut bed = Bed::in_database(store.database(), &[], &FeedPlan::new(FEEDS));
     for _ in 0..3 {
@@ -144,10 +144,10 @@ async fn a_database_store_refuses_release_0_4_0_while_a_flow_needs_this_release(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_coordinator_of_release_0_4_0_is_deposed_once_a_flow_needs_this_release() {
+async fn a_coordinator_of_release_0_5_0_is_deposed_once_a_flow_needs_this_release() {
     let mut bed = Bed::without_nodes(&[], &FeedPlan::new(FEEDS));
     let old = bed.plan("all");
-    bed.fleet.plan_mut(old).program = released("0.4.0");
+    bed.fleet.plan_mut(old).program = released("0.5.0");
     bed.start(old).await;
     becomes(&mut bed, "/v1/cluster", json!({ "coordinator": "n1" })).await;
     let new = bed.add("all").await;
@@ -160,18 +160,31 @@ async fn a_coordinator_of_release_0_4_0_is_deposed_once_a_flow_needs_this_releas
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_stays_out_until_the_nodes_of_release_0_3_0_have_stopped() {
+async fn the_servers_refuse_a_node_of_release_0_4_0_because_it_states_no_release() {
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let old = bed.plan("worker");
+    bed.fleet.plan_mut(old).program = released("0.4.0");
+    bed.fleet.start(old).expect("the process starts");
+    let refusal = format!("states no release, so it cannot share a cluster with release {THIS_RELEASE}");
+    until("the server logs the refusal", TIMEOUT, async || bed.fleet.plan_of(0).last_words(100).contains(&refusal))
+        .await;
+    assert_never_ready(&bed, old).await;
+    assert_eq!(bed.fleet.nodes().await.expect("the nodes").len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_stays_out_until_the_nodes_of_release_0_4_0_have_stopped() {
     let store = Postgres::start();
     let mut bed = Bed::in_database(store.database(), &[], &FeedPlan::new(FEEDS));
     let old = bed.plan("all");
-    bed.fleet.plan_mut(old).program = released("0.3.0");
+    bed.fleet.plan_mut(old).program = released("0.4.0");
     bed.start(old).await;
     bed.run_feeds(0..FEEDS).await;
 
     let new = bed.plan("all");
     bed.fleet.start(new).expect("the process starts");
-    until_unready(&bed, new, READY_ONCE, "node n1 runs release 0.3.0").await;
-    until_unready(&bed, new, READY_ONCE, "one release at a time up to 0.4.0 first, or stop all older nodes").await;
+    until_unready(&bed, new, READY_ONCE, "node n1 runs release 0.4.0").await;
+    until_unready(&bed, new, READY_ONCE, "one release at a time up to 0.5.0 first, or stop all older nodes").await;
     assert_eq!(bed.fleet.nodes().await.expect("the nodes").len(), 1);
     let mut changed = bed.document(0);
     changed["labels"] = json!({ "from": "new" });

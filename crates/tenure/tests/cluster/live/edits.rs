@@ -37,9 +37,9 @@ async fn an_edited_reconnect_timeout_reopens_hanging_feeds_and_leaves_a_working_
     live.finish("an edit of the timeouts").await.assert_intact();
 }
 
-/// The backlog passes through a node of release 0.4.0, and through that node's spool, before it is stored.
+/// The backlog passes through a node of release 0.5.0, and through that node's spool, before it is stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_edit_of_the_source_during_an_outage_loses_no_records_beside_release_0_4_0() {
+async fn an_edit_of_the_source_during_an_outage_loses_no_records_beside_release_0_5_0() {
     const WORKER: usize = 1;
     let mut live = LiveBed::without_flows(LivePlan { roles: &["server", "worker"], ..LivePlan::default() }).await;
     let (first, second) = (RecordFeed::live(), RecordFeed::live());
@@ -73,7 +73,7 @@ async fn an_edit_of_the_source_during_an_outage_loses_no_records_beside_release_
     wait_for_backlog(&live, WORKER, 250.0).await;
 
     let old = live.bed.plan("worker");
-    live.bed.fleet.plan_mut(old).program = released("0.4.0");
+    live.bed.fleet.plan_mut(old).program = released("0.5.0");
     live.bed.start(old).await;
     live.bed.end(WORKER, Signal::TERM).await;
     wait_for_backlog(&live, old, 250.0).await;

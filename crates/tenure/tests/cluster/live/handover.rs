@@ -168,11 +168,11 @@ async fn sigterm_hands_over_backlogs_in_a_cluster_that_uses_a_cluster_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sigterm_passes_the_backlogs_to_a_node_of_release_0_4_0_and_back() {
+async fn sigterm_passes_the_backlogs_to_a_node_of_release_0_5_0_and_back() {
     let mut live = LiveBed::start(plan()).await;
     let waiting = fill_backlogs(&mut live).await;
     let old = live.bed.plan("worker");
-    live.bed.fleet.plan_mut(old).program = released("0.4.0");
+    live.bed.fleet.plan_mut(old).program = released("0.5.0");
     live.bed.start(old).await;
     retire_worker(&mut live).await;
     wait_for_metric(&live, old, "tenure_backlog_records", |records| records == waiting).await;
@@ -181,7 +181,7 @@ async fn sigterm_passes_the_backlogs_to_a_node_of_release_0_4_0_and_back() {
     live.bed.end(old, Signal::TERM).await;
     wait_for_metric(&live, WORKER, "tenure_backlog_records", |records| records == waiting).await;
     live.bed.postgres.start_again();
-    assert_stored_in_order(live.finish("SIGTERM beside release 0.4.0").await);
+    assert_stored_in_order(live.finish("SIGTERM beside release 0.5.0").await);
 }
 
 /// The feeds keep sending, so each loses what it produces between two readers, and perhaps one record in the old socket.

@@ -12,11 +12,56 @@ const SERVERS: usize = 3;
 /// The last nodes cannot hand over their flows, so they are made to exit after this time.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub(super) async fn assert_upgrade_works_on_the_embedded_store(version: &str) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_1_0_works_on_the_embedded_store() {
+    assert_upgrade_works_on_the_embedded_store("0.1.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_2_0_works_on_the_embedded_store() {
+    assert_upgrade_works_on_the_embedded_store("0.2.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_2_0_works_on_a_store_in_postgresql() {
+    assert_upgrade_works_on_a_store_in_postgresql("0.2.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_3_0_works_on_the_embedded_store() {
+    assert_upgrade_works_on_the_embedded_store("0.3.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_3_0_works_on_a_store_in_postgresql() {
+    assert_upgrade_works_on_a_store_in_postgresql("0.3.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_4_0_works_on_the_embedded_store() {
+    assert_upgrade_works_on_the_embedded_store("0.4.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_4_0_works_on_a_store_in_postgresql() {
+    assert_upgrade_works_on_a_store_in_postgresql("0.4.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_5_0_works_on_the_embedded_store() {
+    assert_upgrade_works_on_the_embedded_store("0.5.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_from_release_0_5_0_works_on_a_store_in_postgresql() {
+    assert_upgrade_works_on_a_store_in_postgresql("0.5.0").await;
+}
+
+async fn assert_upgrade_works_on_the_embedded_store(version: &str) {
     assert_upgrade_works(version, Bed::without_nodes(&[], &FeedPlan::new(FEEDS))).await;
 }
 
-pub(super) async fn assert_upgrade_works_on_a_store_in_postgresql(version: &str) {
+async fn assert_upgrade_works_on_a_store_in_postgresql(version: &str) {
     let store = Postgres::start();
     assert_upgrade_works(version, Bed::in_database(store.database(), &[], &FeedPlan::new(FEEDS))).await;
 }

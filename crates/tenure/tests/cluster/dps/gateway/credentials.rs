@@ -25,7 +25,7 @@ async fn only_the_transfers_own_token_is_accepted_with_or_without_a_scheme() {
     }
     assert_eq!(backend.state().requests.len(), 0);
     assert_eq!(gateways.get(0, &with(format!("Bearer {}", access.token)), "").await, (200, "GET /a ".to_owned()));
-    // A client that builds the address of release 0.3.0 by itself keeps working.
+    // A transfer that release 0.3.0 has stored has the flow's ID in its address.
     let by_id = Access { path: "/data/dps.b".to_owned(), ..other };
     assert_eq!(gateways.get(0, &by_id, "").await, (200, "GET /b ".to_owned()));
 }

@@ -77,7 +77,7 @@ pub(super) struct ContinuityBed {
     pub(super) variants: Vec<Variant>,
     /// The binary of the nodes that are added from now on.
     pub(super) program: PathBuf,
-    /// Whether the documents omit `continuity.settle`. They also omit it if `program` is an earlier release.
+    /// Whether the documents omit `continuity.settle`.
     pub(super) has_default_settle: bool,
 }
 
@@ -169,7 +169,7 @@ impl ContinuityBed {
         if repeats == Repeats::Sequence {
             document["continuity"]["repeats"] = json!("sequence");
         }
-        if !self.has_default_settle && self.program == program() {
+        if !self.has_default_settle {
             document["continuity"]["settle"] = json!(SHORT_SETTLE);
         }
         document

@@ -48,7 +48,7 @@ async fn each_release_follows_the_pauses_rollbacks_and_holds_of_the_other() {
         let (server, dir) = (format!("http://{}", bed.fleet.api(writer).address()), bed.fleet.dir().to_owned());
         let api = bed.fleet.api(reader).clone();
         let mut send = |line: &str| match writer {
-            NEW => drop(run(VERSION, &server, line, 0)),
+            NEW => drop(run(&server, line, 0)),
             _ => says(bed, &format!("{line} --server {server}"), 0, ""),
         };
         let shows_at = async |path: &str, pointer: &str, expected: Value| {
@@ -96,14 +96,4 @@ async fn the_dashboard_of_a_new_worker_works_with_an_old_server() {
     page.eval("location.hash = 'node=n1'").await;
     page.shows("panel", &[VERSION], TIMEOUT).await;
     assert!(page.complaints.is_empty(), "{:?}", page.complaints);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_loss_cannot_be_acknowledged_until_every_node_is_upgraded() {
-    let mut bed = mixed_cluster().await;
-    bed.run_feeds(0..1).await;
-    for (server, error) in [(NEW, "cannot read the acknowledgement of a loss"), (OLD, "cannot acknowledge a loss")] {
-        let server = bed.fleet.api(server).address();
-        says(&mut bed, &format!("flow acknowledge f000 --server {server}"), 4, error);
-    }
 }

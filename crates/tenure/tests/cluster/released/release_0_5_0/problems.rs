@@ -21,10 +21,9 @@ async fn a_notice_is_shown_by_both_releases_whichever_holds_the_flow() {
         for server in [OLD, NEW] {
             until(&format!("server {server} shows the notice of {id}"), TIMEOUT, async || {
                 let view = bed.fleet.api(server).flow(id).await.unwrap_or_default();
-                let kind = if view["node"] == bed.fleet.name(OLD) { "notice" } else { "unlogged_table" };
                 view["reason"]["code"] == "notice"
                     && view["reason"]["detail"].as_str().is_some_and(|detail| detail.contains("is unlogged"))
-                    && (server == OLD || view["problems"][0]["kind"] == kind)
+                    && view["problems"][0]["kind"] == "unlogged_table"
             })
             .await;
         }

@@ -137,7 +137,7 @@ async fn directors_of_both_releases_share_services_and_downtimes() {
 
     // The older director also finds a node that has the name of a service.
     let flows = json!({ "f": { "lineage": 1, "epoch": 1, "attempt": 0 } });
-    let node = json!({ "url": "http://node.example", "serves": [], "flows": flows });
+    let node = json!({ "url": "http://node.example", "serves": [], "instance": "tenure-node:1", "flows": flows });
     assert!(directors.advertise(1, "service-1", &node).await.starts_with("200"));
     directors.all_say("/v1/locate/f", "307 http://node.example/v1/flows/f").await;
 

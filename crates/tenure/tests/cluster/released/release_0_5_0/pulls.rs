@@ -8,10 +8,8 @@ use super::VERSION;
 use crate::support::{
     cluster::{TIMEOUT, program, released, until},
     gateways::{Gateways, start_message},
-    partner::Partner,
 };
 
-/// The new server starts first, so that it is the coordinator, which registers the cluster.
 const NEW: usize = 0;
 const OLD: usize = 1;
 
@@ -21,25 +19,17 @@ async fn each_release_serves_the_transfers_that_the_other_one_has_started() {
         client.request();
         client.respond("200 OK", "file");
     });
-    let control_plane = Partner::at("127.0.0.1").await;
-    let settings = format!(
-        "tokens.did-over-http = true\n[dps.register]\nurl = '{}/planes'\napi = 'legacy'\nendpoint = '{0}'\nevery = '100ms'",
-        control_plane.url
-    );
-    let mut gateways = Gateways::launch(&[program(), released(VERSION), program()], &settings).await;
+    let nodes = [program(), released(VERSION), program()];
+    let mut gateways = Gateways::launch(&nodes, "tokens.did-over-http = true").await;
     let asset = json!({ "baseUrl": backend.url("http"), "proxyPath": "true" });
-    // This consumer would get a token that expires if no old server had to accept it.
+    // This consumer gets a token that expires.
     let start = |id| {
         let mut message = start_message(id, asset.clone());
         message["counterPartyId"] = "did:web:127.0.0.1%3A9".into();
         message
     };
     let issued = [gateways.started(OLD, &start("old")).await, gateways.started(NEW, &start("new")).await];
-    let offers_s3 = async || {
-        let mut registrations = control_plane.posts("planes").into_iter().filter(|(_, body)| !body.is_empty());
-        registrations.next_back().map(|(_, body)| body.contains("AmazonS3"))
-    };
-    until("S3 is not registered", TIMEOUT, async || offers_s3().await == Some(false)).await;
+    assert!(issued.iter().all(|access| access.token.starts_with("ey")), "not JSON Web Tokens");
     let all_are_served = async |gateways: &Gateways| {
         for (access, server) in issued.iter().flat_map(|access| [(access, OLD), (access, NEW)]) {
             until("the asset is served", TIMEOUT, async || gateways.get(server, access, "/a").await.1 == "file").await;
@@ -59,8 +49,6 @@ async fn each_release_serves_the_transfers_that_the_other_one_has_started() {
     gateways.fleet.plan_mut(OLD).program = program();
     gateways.start_node(OLD).await;
     all_are_served(&gateways).await;
-    until("S3 is registered", TIMEOUT, async || offers_s3().await == Some(true)).await;
-    assert!(gateways.started(OLD, &start("later")).await.token.starts_with("ey"), "not a JSON Web Token");
     gateways.tell(NEW, "old", "terminate").await;
     assert_eq!(gateways.get(NEW, &issued[0], "").await.0, 410);
 }

@@ -1,4 +1,4 @@
-//! The command line of an earlier release against a node of this one.
+//! The command line of the previous release against a node of this one.
 
 use std::{
     net::TcpListener,
@@ -13,15 +13,16 @@ use tenure_fleet::{
     fleet::Fleet,
 };
 
+use super::VERSION;
 use crate::support::{
     cluster::{Bed, TIMEOUT, released},
     person::run_from_a_file,
 };
 
 /// Runs the released program, asserts its exit code, and returns its output.
-pub(super) fn run(version: &str, server: &str, line: &str, code: i32) -> String {
+pub(super) fn run(server: &str, line: &str, code: i32) -> String {
     let words = line.split_whitespace();
-    let Output { status, stdout, stderr } = Command::new(released(version))
+    let Output { status, stdout, stderr } = Command::new(released(VERSION))
         .args(words)
         .args(["--server", server])
         .output()
@@ -31,14 +32,15 @@ pub(super) fn run(version: &str, server: &str, line: &str, code: i32) -> String 
     said
 }
 
-pub(super) async fn assert_command_line_works(version: &str) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_flow_and_node_commands_work_against_a_new_server() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path());
     let n1 = fleet.plan(&[], &[]).expect("a plan");
     fleet.start(n1).expect("it starts");
     fleet.ready(n1, TIMEOUT).await.expect("it serves");
     let server = format!("http://{}", fleet.api(n1).address());
-    let ask = |line: &str, code: i32| run(version, &server, line, code);
+    let ask = |line: &str, code: i32| run(&server, line, code);
 
     let feeds = FeedServer::start(&FeedPlan::new(2)).expect("feeds");
     let sink = documents::sqlite(&dir.path().join("feeds.db"));
@@ -80,11 +82,11 @@ pub(super) async fn assert_command_line_works(version: &str) {
     ask("flow show f000", 3);
     ask("flow move f001", 2);
     let nobody = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
-    run(version, &format!("http://{nobody}"), "node ls", 5);
+    run(&format!("http://{nobody}"), "node ls", 5);
 }
 
-/// Runs the commands that release 0.3.0 and later releases have.
-pub(super) async fn assert_catalog_gap_and_export_commands_work(version: &str) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_catalog_gap_and_export_commands_work_against_a_new_server() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(2)).await;
     run_from_a_file(&mut bed, 2).await;
     let (server, dir) = (format!("http://{}", bed.api().address()), bed.fleet.dir().display());
@@ -99,11 +101,13 @@ pub(super) async fn assert_catalog_gap_and_export_commands_work(version: &str) {
         ("flow rejected c.1", "no rejected records"),
         ("flow seek c.1 1 --yes", "c.1"),
         ("flow history c.1", "c.1"),
+        ("flow acknowledge c.1", "c.1"),
+        ("usage --by flow", "c.1"),
         ("events --since 1h", "c.1"),
         (&format!("cluster export -f {dir}/export.json"), "2 flows"),
         (&format!("cluster import -f {dir}/export.json"), "2 unchanged"),
     ] {
-        let output = run(version, &server, line, 0);
+        let output = run(&server, line, 0);
         assert!(output.contains(expected), "tenure {line}: {output}");
     }
 }
