@@ -1,4 +1,4 @@
-//! Code for mixed clusters must be deleted once no node that needs it can share a cluster with this release.
+//! Code for the nodes and commands of another release must be deleted once that is older than the previous release.
 
 use std::fs;
 
@@ -35,10 +35,12 @@ fn addition(before: &str, after: &str) -> Option<Release> {
     (list.ends_with("added:") || list.ends_with("Additions =")).then(|| parse_release(after))?
 }
 
-/// Whether the line parses a fixed version, or compares a version with a fixed text.
+/// Whether the line passes a fixed version to a function, or compares a version with a fixed text.
 fn uses_version_text(line: &str) -> bool {
     let precedes_number = |start: &&str| line.split(*start).skip(1).any(|rest| rest.starts_with(char::is_numeric));
-    precedes_number(&"Release::of(\"")
+    let is_version =
+        |rest: &str| rest.split('"').next().is_some_and(|it| it.split('.').count() == 3 && parse_release(it).is_some());
+    line.split("(\"").skip(1).any(is_version)
         || line.contains("version") && ["= \"", "< \"", "> \"", "starts_with(\""].iter().any(precedes_number)
 }
 
@@ -115,6 +117,7 @@ fn a_release_number_outside_a_compat_module_is_reported() {
         "const PREVIOUS: Release = Release(0, 3, 0);",
         "check(\"a hold\", Release(0, 5, 0))",
         "if oldest < Release::of(\"0.5.0\") {",
+        "failure.if_no_route_before(\"0.5.0\", \"show usage\")",
         "if node.version == \"0.4.0\" {",
         "version.starts_with(\"0.4\")",
     ] {
@@ -124,6 +127,7 @@ fn a_release_number_outside_a_compat_module_is_reported() {
         "const PREVIOUS: Release = Release(0, 4, 0);",
         "Release::of(version) < needs",
         "Effect::Release(flow)",
+        "connect(\"10.1.0.1\")",
         "// Release(0, 1, 0)",
     ] {
         assert!(violations("a.rs", code, [0, 4, 0]).is_empty(), "{code}");
