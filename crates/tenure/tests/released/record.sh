@@ -67,6 +67,10 @@ compact_log() {
 # Creates a second version of the catalog, a pause, a hold, and a transfer that the gateway serves.
 create_additions_of_0_4_0() {
     sed 's/labels: { /&tier: gold, /' "$scripts/documents.yaml" >changed.yaml
+    # These fields also mark the records as unreadable for release 0.4.0.
+    if is_at_least 0.5.0; then
+        sed -i 's/^every: 1s/&\nguard: strict/; s/name: feed, hello: \[/hello_timeout: 30s, &/' changed.yaml
+    fi
     tenure apply -f changed.yaml --note "gold for all"
     wait_for rollout_finished tenure catalog history customers --output json
     tenure catalog pause customers --note "end of quarter"
@@ -161,6 +165,7 @@ pack journal.tar.gz database.sql
 cp node.metrics "$files/journal.metrics"
 
 commands >"$files/commands.txt"
+if is_at_least 0.5.0; then tenure explain --reasons --output json | jq -r '.[].code' >"$files/reasons.txt"; fi
 tenure schema api >"$files/openapi.json"
 tenure schema flow >"$files/flow.schema.json"
 tenure schema catalog >"$files/catalog.schema.json"

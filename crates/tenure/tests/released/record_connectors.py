@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Records what the `tenure` in PATH stores in each sink and for each broker. README.md explains the archives.
 
-Usage: record_connectors.py [sqlite|postgres|mariadb|mysql|s3|mqtt|nats|kafka|packed|spool]...
+Usage: record_connectors.py [sqlite|postgres|mariadb|mysql|s3|mqtt|nats|kafka|packed|spool|
+                             resuming_spool|mqtt_spool|incident|rollout]...
 
 Needs release 0.3.0 or later, the system packages of `cargo xtask test`, mariadb-dump, an empty PostgreSQL
 database in PG_URL, and the variables that `cargo xtask mysql`, `cargo xtask minio` and `cargo xtask kafka` print.
@@ -36,6 +37,10 @@ COLUMNS = {
 processes = []
 
 
+def is_at_least(*release):
+    return tuple(map(int, run("tenure --version").split()[1].split("."))) >= release
+
+
 def run(command, stdin=""):
     return subprocess.run(command, shell=True, input=stdin, text=True, stdout=subprocess.PIPE, check=True).stdout
 
@@ -64,9 +69,13 @@ def line(seq):
     return "garbage\n" if seq == 7 else json.dumps({"seq": seq, "data": data}) + "\n"
 
 
-def run_flow(document):
-    Path("flow.json").write_text(json.dumps({"id": "f", **document}))
-    Path("tenure.toml").write_text(CONFIG)
+def run_flow(document, settings=""):
+    apply({"id": "f", **document}, settings)
+
+
+def apply(document, settings=""):
+    Path("flow.json").write_text(json.dumps(document))
+    Path("tenure.toml").write_text(CONFIG + settings)
     start(f"tenure up --name n1 --data n1 --api 127.0.0.1:{PORT + 2} --peer 127.0.0.1:{PORT + 3}", "tenure cluster wait")
     run("tenure apply -f flow.json")
 
@@ -90,8 +99,12 @@ def record(document, publish, while_suspended=lambda: None, can_seek=False):
     run("tenure flow seek f 30 --yes" if can_seek else "tenure flow restart f")
     wait_for(f"tenure flow show f --output json | jq -e '.token != {token}'")
     store(31, 40)
+    if is_at_least(0, 5):
+        run("tenure flow acknowledge f")
     run("tenure flow history f --output json >gaps.json && tenure flow rejected f --output json >rejected.json")
     run("tenure flow suspend f && tenure flow show f --output ndjson >flows.ndjson")
+    if is_at_least(0, 5) and "s3" not in document["sink"]:
+        run("tenure usage --by flow --output json >usage.json")
     stop_latest()
 
 
@@ -108,9 +121,9 @@ def record_sink(kind, **settings):
     record(sink_document(kind, **settings), lambda _, lines: run("cat >>feed.ndjson", lines), can_seek=True)
 
 
-def append_valid_records(first, last):
+def append_valid_records(first, last, publish="cat >>feed.ndjson"):
     lines = (json.dumps({"seq": seq, "data": {"on": "01/01/2026", "px": 1.5}}) + "\n" for seq in range(first, last + 1))
-    run("cat >>feed.ndjson", "".join(lines))
+    run(publish, "".join(lines))
 
 
 def create_sqlite_table():
@@ -129,22 +142,70 @@ def sqlite():
     return "feeds.db"
 
 
+def record_spool(document, publish="cat >>feed.ndjson", block="BEGIN IMMEDIATE"):
+    """Leaves records 21 to 40 in the spool, because the statement `block` keeps the sink from storing them."""
+    sink = document["sink"]["sqlite"]
+    sink["columns"] = {**sink["columns"], "seq": COLUMNS["seq"], "day": {"meta": "received_at"}}
+    run_flow(document)
+    wait_for("tenure flow ls --state running --output ndjson | grep -q running")
+    append_valid_records(1, 20, publish)
+    wait_for("sqlite3 feeds.db 'SELECT count(*) FROM trades' | grep -qx 20")
+    with closing(sqlite3.connect("feeds.db", timeout=TIMEOUT)) as lock:
+        lock.execute(block)
+        append_valid_records(21, 40, publish)
+        wait_for("tenure flow show f --output json | jq -e '.backlog.records == 20'")
+        stop_latest()
+    return "feeds.db"
+
+
 def spool():
-    """Leaves records 21 to 40 of a live feed in the spool, because the sink is locked."""
     document = sink_document("sqlite", **create_sqlite_table())
     document["source"]["exec"]["hello"] = "0\n"
     # Without a position, nothing would hide a doubled record.
     document["codec"]["ndjson"] = {}
-    document["sink"]["sqlite"]["columns"] = {"seq": COLUMNS["seq"], "day": {"meta": "received_at"}}
-    run_flow(document)
-    append_valid_records(1, 20)
-    wait_for("sqlite3 feeds.db 'SELECT count(*) FROM trades' | grep -qx 20")
-    with closing(sqlite3.connect("feeds.db", timeout=TIMEOUT)) as lock:
-        lock.execute("BEGIN IMMEDIATE")
-        append_valid_records(21, 40)
-        wait_for("tenure flow show f --output json | jq -e '.backlog.records == 20'")
-        stop_latest()
+    document["sink"]["sqlite"]["columns"] = {}
+    return record_spool(document)
+
+
+def resuming_spool():
+    document = sink_document("sqlite", **create_sqlite_table())
+    document["sink"]["sqlite"]["columns"] = {}
+    # Such a feed uses its backlog only after a write has failed, and SQLite waits for a lock.
+    files = record_spool(document, block="CREATE TRIGGER fail BEFORE INSERT ON trades BEGIN DELETE FROM absent; END")
+    run("sqlite3 feeds.db 'DROP TRIGGER fail'")
+    return files
+
+
+def incident():
+    """Leaves a rejected record that contains a secret, and an incident about it whose receiver is down."""
+    document = sink_document("sqlite", **create_sqlite_table())
+    document["params"] = {"key": {"value": "key-of-the-feed"}}
+    document["source"]["exec"]["hello"] = "{position|0}\n{key}\n"
+    document["sink"]["sqlite"]["columns"] = {**COLUMNS, "topic": "/key"}
+    run_flow(document, f'[notify.ops]\nurl = "http://{ADDRESS}/incidents"\nafter = "1s"\n')
+    append_valid_records(1, 2)
+    run("cat >>feed.ndjson", json.dumps({**json.loads(line(3)), "key": "key-of-the-feed"}) + "\n")
+    append_valid_records(4, 40)
+    wait_for("sqlite3 feeds.db 'SELECT count(*) FROM trades' | grep -qx 39")
+    wait_for("grep -q 'cannot send a notification' log")
+    run("tenure flow rejected f --output json >rejected.json")
+    stop_latest()
     return "feeds.db"
+
+
+def rollout():
+    """Leaves a catalog whose rollout has stopped, because no node can run the flows of its first wave."""
+    Path("rows.csv").write_text("id\n" + "".join(f"{n}\n" for n in range(1, 13)))
+    flow = {"id": "c.${id}", **sink_document("sqlite", path="feeds.db", table="t${id}")}
+    append_valid_records(1, 40)
+    catalog = {"catalog": "c", "from": {"file": {"path": "rows.csv"}}, "every": "1s", "guard": "strict", "flow": flow}
+    apply(catalog)
+    wait_for("tenure flow ls --state running --output ndjson | grep -c running | grep -qx 12")
+    flow["placement"] = {"require": {"zone": "none"}}
+    run("tenure apply -f -", json.dumps(catalog))
+    wait_for("tenure catalog show c --output json | tee catalog.json | jq -e .failed_wave")
+    stop_latest()
+    return "feeds.db rows.csv"
 
 
 def dump_postgres():
@@ -164,12 +225,13 @@ def packed():
     run_flow(sink_document("postgres", url={"env": "PG_URL"}, table="trades", commits="packed"))
     for last in 20, 40:
         append_valid_records(last - 19, last)
-        wait_for(f"psql -Atc 'SELECT position FROM tenure_flow_progress' $PG_URL | grep -qx {last}")
+        wait_for(f"psql -Atc 'SELECT max(position) FROM tenure_flow_progress' $PG_URL | grep -qx {last}")
     # The node is the child of `timeout`, which leads their process group.
     node = processes.pop()
     os.killpg(node.pid, signal.SIGKILL)
     node.wait()
-    assert run("psql -Atc 'SELECT position FROM tenure_flow_fence' $PG_URL") == "20\n", "the entry was folded; try again"
+    fence = run("psql -Atc 'SELECT max(position) FROM tenure_flow_fence' $PG_URL")
+    assert fence == "20\n", "the entry was folded; try again"
     return dump_postgres()
 
 
@@ -213,9 +275,22 @@ def s3():
     return "bucket keys"
 
 
-def mqtt():
+def start_mosquitto():
     Path("mosquitto.conf").write_text(f"allow_anonymous true\nlistener {PORT} 127.0.0.1\n")
     start("mosquitto -c mosquitto.conf", "grep -q 'mosquitto.* running' log")
+
+
+def mqtt_spool():
+    """Like `spool`, for MQTT with QoS 0, whose entries include each message's topic."""
+    start_mosquitto()
+    publish = f"mosquitto_pub -h 127.0.0.1 -p {PORT} -t feed -l"
+    sink = {**create_sqlite_table(), "columns": {"topic": {"meta": "topic"}}}
+    source = {"mqtt": {"url": f"mqtt://{ADDRESS}", "topics": ["feed"], "qos": 0}}
+    return record_spool({"source": source, "codec": {"ndjson": {}}, "sink": {"sqlite": sink}}, publish)
+
+
+def mqtt():
+    start_mosquitto()
     publish = f"mosquitto_pub -h 127.0.0.1 -p {PORT} -q 1 -t feed -l"
     record_broker({"mqtt": {"url": f"mqtt://{ADDRESS}", "topics": ["feed"]}}, lambda _, lines: run(publish, lines))
     return "feeds.db"
@@ -266,8 +341,10 @@ def main():
     assert fixtures.is_dir(), f"the tenure in PATH is {version}; create {fixtures} first"
     os.environ["TENURE_SERVER"] = f"http://127.0.0.1:{PORT + 2}"
     os.environ["PATH"] += ":/usr/sbin"
-    since_0_4_0 = () if version == "0.3.0" else (packed, spool)
-    recorders = {it.__name__: it for it in (sqlite, postgres, mariadb, mysql, s3, mqtt, nats, kafka, *since_0_4_0)}
+    since_0_4_0 = (packed, spool) if is_at_least(0, 4) else ()
+    since_0_5_0 = (resuming_spool, mqtt_spool, incident, rollout) if is_at_least(0, 5) else ()
+    recorders = sqlite, postgres, mariadb, mysql, s3, mqtt, nats, kafka, *since_0_4_0, *since_0_5_0
+    recorders = {it.__name__: it for it in recorders}
     for name in sys.argv[1:] or recorders:
         with tempfile.TemporaryDirectory() as work:
             os.chdir(work)
@@ -278,7 +355,8 @@ def main():
                     stop_latest()
             if Path("feeds.db").exists():
                 run("sqlite3 feeds.db 'PRAGMA wal_checkpoint(TRUNCATE)'")
-            common = "n1 tenure.toml flow.json" + (" flows.ndjson gaps.json rejected.json" if Path("gaps.json").exists() else "")
+            descriptions = "flows.ndjson", "gaps.json", "rejected.json", "usage.json", "catalog.json"
+            common = " ".join(["n1 tenure.toml flow.json", *filter(os.path.exists, descriptions)])
             run(f"tar --owner=0 --group=0 --sort=name -czf '{fixtures}/{name}.tar.gz' {common} {files}")
 
 

@@ -9,11 +9,11 @@ use tenure_fleet::fleet::Fleet;
 
 use super::{
     cluster::{TIMEOUT, until},
-    upgraded::{NOW, THEN, assert_same_flows, extract, get, read_json, start_in, succeeds},
+    upgraded::{NOW, THEN, assert_keeps, assert_same_flows, extract, get, read_json, start_in, succeeds},
 };
 
 /// The address of the broker or the object store in the recorded documents.
-const RECORDED_ADDRESS: &str = "127.0.0.1:19300";
+pub(crate) const RECORDED_ADDRESS: &str = "127.0.0.1:19300";
 /// Requests the longest period that the API supports, which must include the time of the recording.
 const ALL_GAPS: &str = "/v1/flows/f/gaps?since=3650d";
 const REJECTED: &str = "/v1/flows/f/rejected";
@@ -71,6 +71,12 @@ impl RecordedFlow {
     pub(crate) async fn start(&self, env: &[(&str, &str)]) -> Fleet {
         let fleet = self.start_node(env).await;
         assert_same_flows(fleet.api(0), self.dir.path()).await;
+        if self.path("usage.json").exists() {
+            let recorded = read_json(&self.path("usage.json"));
+            let [from, to] = ["from", "to"].map(|field| recorded[field].as_str().expect("a date"));
+            let usage = succeeds(&fleet, &format!("usage --by flow --from {from} --to {to} --output json"));
+            assert_keeps(&usage.parse().expect("JSON"), &recorded);
+        }
         succeeds(&fleet, "apply -f flow.json");
         succeeds(&fleet, "flow resume f");
         fleet
@@ -93,6 +99,16 @@ impl RecordedFlow {
         let replayed =
             "seq = 3 AND day = '2026-01-13' AND price = 1.5 OR seq = 5 AND day = '2026-01-01' AND price IS NULL";
         assert_eq!(query(&format!("{SUMMARY} WHERE {replayed}")), "2 rows, 2 distinct, up to 5");
+    }
+
+    /// Checks that an SQLite sink gets each record once and in order, and the backlog with its recorded arrival times.
+    pub(crate) async fn assert_backlog_is_stored(&self) {
+        assert_each_record_once(|sql| self.query_sqlite(sql)).await;
+        let order = self.query_sqlite("SELECT group_concat(seq) FROM (SELECT seq FROM trades ORDER BY rowid)");
+        assert_eq!(order, Vec::from_iter((1..=NOW).map(|seq| seq.to_string())).join(","));
+        let recorded = "SELECT count(*) || ' rows' FROM trades
+                        WHERE unixepoch(day) - (SELECT unixepoch(day) FROM trades WHERE seq = 1) BETWEEN 0 AND 60";
+        assert_eq!(self.query_sqlite(recorded), format!("{THEN} rows"), "the rows that arrived during the recording");
     }
 
     async fn assert_gaps_continue(&self, fleet: &Fleet) {

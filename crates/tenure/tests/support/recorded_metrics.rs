@@ -1,4 +1,4 @@
-//! Compares a process's metrics with the recorded metrics of an earlier release.
+//! Compares a process's metrics with the recorded metrics of release 0.5.0.
 
 use std::{
     collections::BTreeSet,
@@ -11,11 +11,12 @@ use tenure_fleet::client::Api;
 
 use super::{cluster::TIMEOUT, upgraded::fixtures};
 
+const VERSION: &str = "0.5.0";
 /// The metrics whose label values depend on the version, on a test's requests, or on the states of its flows.
 const VARYING: [&str; 3] = ["tenure_api_calls_total", "tenure_build_info", "tenure_cluster_labelled_flows"];
 
-pub(crate) async fn assert_has_the_metrics_of(version: &str, file: &str, api: &Api) {
-    let recorded = series(&fs::read_to_string(fixtures(version).join(file)).expect("the recorded metrics"));
+pub(crate) async fn assert_has_the_released_metrics(file: &str, api: &Api) {
+    let recorded = series(&fs::read_to_string(fixtures(VERSION).join(file)).expect("the recorded metrics"));
     assert!(recorded.len() > 10, "{recorded:?}");
     // Some series appear only after a flow's next status report.
     let start = Instant::now();
@@ -27,7 +28,7 @@ pub(crate) async fn assert_has_the_metrics_of(version: &str, file: &str, api: &A
         }
         assert!(
             start.elapsed() < TIMEOUT,
-            "dashboards and alerts written for {version} lose these metrics: {missing:#?}"
+            "dashboards and alerts written for {VERSION} lose these metrics: {missing:#?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -25,7 +25,7 @@ pub(crate) const THEN: i64 = 40;
 pub(crate) const NOW: i64 = 60;
 
 /// The releases that have a fixture for each connector.
-pub(crate) const WITH_CONNECTOR_FIXTURES: [&str; 2] = ["0.3.0", "0.4.0"];
+pub(crate) const WITH_CONNECTOR_FIXTURES: [&str; 3] = ["0.3.0", "0.4.0", "0.5.0"];
 
 const RECEIVER: &str = "127.20.0.1:9099";
 const SIGNALING: &str = "http://127.20.0.1:9074/dataflows";
@@ -88,7 +88,7 @@ pub(crate) async fn assert_same_flows(api: &Api, dir: &Path) {
 }
 
 /// Checks that `now` has every value of `then`. Objects may have gained fields, and a `detail` is only a description.
-fn assert_keeps(now: &Value, then: &Value) {
+pub(crate) fn assert_keeps(now: &Value, then: &Value) {
     match (now, then) {
         (Value::Object(_), Value::Object(fields)) => {
             for (name, value) in fields.iter().filter(|(name, _)| *name != "detail") {

@@ -6,7 +6,7 @@ use tenure_testbed::server::Postgres;
 
 use crate::support::{
     cluster::{TIMEOUT, until},
-    recorded_metrics::assert_has_the_metrics_of,
+    recorded_metrics::assert_has_the_released_metrics,
     upgraded::{NOW, Upgraded, unpack},
 };
 
@@ -22,7 +22,6 @@ async fn a_new_server_loads_the_cluster_state_from_a_journal_written_by_0_3_0() 
     let postgres = Postgres::start();
     let (node, url) = start_on_journal("0.3.0", &postgres).await;
     assert_continues(&node, &postgres, &url).await;
-    assert_has_the_metrics_of("0.3.0", "journal.metrics", node.fleet.api(0)).await;
     node.assert_additions_of_0_3_0_continue().await;
 }
 
@@ -32,7 +31,17 @@ async fn a_new_server_loads_the_cluster_state_from_a_journal_written_by_0_4_0() 
     let (node, url) = start_on_journal("0.4.0", &postgres).await;
     node.assert_same_history_and_holds().await;
     assert_continues(&node, &postgres, &url).await;
-    assert_has_the_metrics_of("0.4.0", "journal.metrics", node.fleet.api(0)).await;
+    node.assert_additions_of_0_3_0_continue().await;
+    node.assert_additions_of_0_4_0_continue().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_server_loads_the_cluster_state_from_a_journal_written_by_0_5_0() {
+    let postgres = Postgres::start();
+    let (node, url) = start_on_journal("0.5.0", &postgres).await;
+    node.assert_same_history_and_holds().await;
+    assert_continues(&node, &postgres, &url).await;
+    assert_has_the_released_metrics("journal.metrics", node.fleet.api(0)).await;
     node.assert_additions_of_0_3_0_continue().await;
     node.assert_additions_of_0_4_0_continue().await;
 }

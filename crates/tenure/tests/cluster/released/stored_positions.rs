@@ -9,7 +9,7 @@ use crate::{
     support::{
         cluster::{TIMEOUT, until},
         recorded_flow::{RecordedFlow, records},
-        upgraded::{NOW, THEN, WITH_CONNECTOR_FIXTURES},
+        upgraded::{NOW, THEN, WITH_CONNECTOR_FIXTURES, succeeds},
     },
 };
 
@@ -41,6 +41,20 @@ async fn an_mqtt_flow_of_an_earlier_version_reports_a_gap_if_the_broker_has_lost
         let is_reported = async || fleet.api(0).flow("f").await.is_ok_and(|flow| flow["reason"]["code"] == "gap");
         until("the flow reports a gap", TIMEOUT, is_reported).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_mqtt_messages_in_a_spool_written_by_0_5_0_are_stored_with_their_topics() {
+    let (flow, broker) = (RecordedFlow::extract("0.5.0", "mqtt_spool"), Mosquitto::start());
+    assert_eq!(flow.query_sqlite("SELECT count(*) || ' rows' FROM trades"), "20 rows");
+    flow.set_address(&format!("127.0.0.1:{}", broker.port()));
+    let fleet = flow.start_node(&[]).await;
+    succeeds(&fleet, "apply -f flow.json");
+    let is_running = async || fleet.api(0).flow("f").await.is_ok_and(|flow| flow["state"] == "running");
+    until("the flow has subscribed", TIMEOUT, is_running).await;
+    broker.publish("feed", records(THEN + 1..=NOW));
+    flow.assert_backlog_is_stored().await;
+    assert_eq!(flow.query_sqlite("SELECT group_concat(DISTINCT quote(topic)) FROM trades"), "'feed'");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

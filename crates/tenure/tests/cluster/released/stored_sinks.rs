@@ -23,8 +23,17 @@ async fn a_flow_resumes_from_tables_written_by_earlier_versions_on_postgresql() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flow_resumes_from_a_packed_commit_written_by_0_4_0() {
-    let (flow, server) = (RecordedFlow::extract("0.4.0", "packed"), Postgres::start());
+async fn a_flow_resumes_from_a_packed_commit_of_format_version_1_written_by_0_4_0() {
+    continue_from_packed_commit("0.4.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_resumes_from_a_packed_commit_of_format_version_2_written_by_0_5_0() {
+    continue_from_packed_commit("0.5.0").await;
+}
+
+async fn continue_from_packed_commit(version: &str) {
+    let (flow, server) = (RecordedFlow::extract(version, "packed"), Postgres::start());
     let url = server.database();
     let query = |sql: &str| server.sql(&url, sql);
     query(&flow.read("database.sql"));
@@ -64,6 +73,11 @@ async fn a_flow_resumes_from_s3_files_of_format_version_1_written_by_0_3_0() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_resumes_from_s3_files_of_format_version_2_written_by_0_4_0() {
     continue_from_bucket("0.4.0", 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_resumes_from_s3_files_of_format_version_2_written_by_0_5_0() {
+    continue_from_bucket("0.5.0", 2).await;
 }
 
 async fn continue_from_bucket(version: &str, recorded_format: u64) {

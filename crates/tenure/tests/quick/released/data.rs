@@ -10,11 +10,12 @@ use serde_json::{Value, json};
 use crate::support::{
     cluster::{TIMEOUT, until},
     federation::{Federation, ad},
-    recorded_flow::{RecordedFlow, assert_each_record_once, records},
-    recorded_metrics::{assert_has_the_metrics_of, series},
+    partner::Partner,
+    recorded_flow::{RECORDED_ADDRESS, RecordedFlow, assert_each_record_once, records},
+    recorded_metrics::{assert_has_the_released_metrics, series},
     upgraded::{
-        NOW, THEN, Upgraded, WITH_CONNECTOR_FIXTURES, assert_complete, assert_same_flows, extract, get, read_json,
-        rows, start_in, succeeds, unpack,
+        NOW, THEN, Upgraded, WITH_CONNECTOR_FIXTURES, assert_complete, assert_keeps, assert_same_flows, extract, get,
+        read_json, rows, start_in, succeeds, unpack,
     },
 };
 
@@ -41,14 +42,12 @@ async fn flows_continue_from_a_data_directory_written_by_version_0_1_0() {
 async fn a_node_keeps_its_state_after_an_upgrade_from_version_0_2_0() {
     let node = Upgraded::start(unpack("0.2.0", "data.tar.gz"), &[]).await;
     node.assert_everything_continues().await;
-    assert_has_the_metrics_of("0.2.0", "node.metrics", node.fleet.api(0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_keeps_its_state_after_an_upgrade_from_version_0_3_0() {
     let node = Upgraded::start(unpack("0.3.0", "data.tar.gz"), &[]).await;
     node.assert_everything_continues().await;
-    assert_has_the_metrics_of("0.3.0", "node.metrics", node.fleet.api(0)).await;
     node.assert_additions_of_0_3_0_continue().await;
 }
 
@@ -57,7 +56,16 @@ async fn a_node_keeps_its_state_after_an_upgrade_from_version_0_4_0() {
     let node = Upgraded::start(unpack("0.4.0", "data.tar.gz"), &[]).await;
     node.assert_same_history_and_holds().await;
     node.assert_everything_continues().await;
-    assert_has_the_metrics_of("0.4.0", "node.metrics", node.fleet.api(0)).await;
+    node.assert_additions_of_0_3_0_continue().await;
+    node.assert_additions_of_0_4_0_continue().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_keeps_its_state_after_an_upgrade_from_version_0_5_0() {
+    let node = Upgraded::start(unpack("0.5.0", "data.tar.gz"), &[]).await;
+    node.assert_same_history_and_holds().await;
+    node.assert_everything_continues().await;
+    assert_has_the_released_metrics("node.metrics", node.fleet.api(0)).await;
     node.assert_additions_of_0_3_0_continue().await;
     node.assert_additions_of_0_4_0_continue().await;
 }
@@ -72,6 +80,15 @@ async fn flows_continue_after_an_export_from_version_0_3_0_is_imported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flows_continue_after_an_export_from_version_0_4_0_is_imported() {
     let node = import_export_of("0.4.0").await;
+    node.assert_same_history_and_holds().await;
+    node.assert_flows_continue().await;
+    node.assert_additions_of_0_3_0_continue().await;
+    node.assert_additions_of_0_4_0_continue().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flows_continue_after_an_export_from_version_0_5_0_is_imported() {
+    let node = import_export_of("0.5.0").await;
     node.assert_same_history_and_holds().await;
     node.assert_flows_continue().await;
     node.assert_additions_of_0_3_0_continue().await;
@@ -102,20 +119,66 @@ async fn a_flow_continues_in_an_sqlite_sink_written_by_earlier_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backlog_in_a_spool_written_by_version_0_4_0_is_stored_with_its_arrival_times() {
-    let flow = RecordedFlow::extract("0.4.0", "spool");
-    assert_eq!(flow.query_sqlite("SELECT count(*) || ' rows' FROM trades"), "20 rows");
-    // The feed cannot resume, so only the spool has records 21 to 40.
-    let feed = String::from_iter(records(THEN + 1..=NOW).map(|record| record + "\n"));
-    fs::write(flow.path("feed.ndjson"), feed).expect("the feed is written");
-    let _node = flow.start_node(&[]).await;
+async fn the_spooled_backlog_of_a_live_feed_is_stored_with_its_arrival_times() {
+    for version in ["0.4.0", "0.5.0"] {
+        let flow = RecordedFlow::extract(version, "spool");
+        // The feed cannot resume, so only the spool has records 21 to 40.
+        let feed = String::from_iter(records(THEN + 1..=NOW).map(|record| record + "\n"));
+        fs::write(flow.path("feed.ndjson"), feed).expect("the feed is written");
+        assert_eq!(flow.query_sqlite("SELECT count(*) || ' rows' FROM trades"), "20 rows");
+        let _node = flow.start_node(&[]).await;
+        flow.assert_backlog_is_stored().await;
+    }
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_backlog_of_a_feed_that_resumes_is_stored_from_a_spool_written_by_version_0_5_0() {
+    let flow = RecordedFlow::extract("0.5.0", "resuming_spool");
+    assert_eq!(flow.query_sqlite("SELECT count(*) || ' rows' FROM trades"), "20 rows");
+    let _node = flow.start_node(&[]).await;
+    flow.assert_backlog_is_stored().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sealed_rejected_record_of_version_0_5_0_is_replayed_and_its_incident_ends() {
+    let (flow, receiver) = (RecordedFlow::extract("0.5.0", "incident"), Partner::at("127.0.0.1").await);
+    let settings = flow.read("tenure.toml").replace(&format!("http://{RECORDED_ADDRESS}"), &receiver.url);
+    fs::write(flow.path("tenure.toml"), settings).expect("the settings are written");
+    let fleet = flow.start_node(&[]).await;
+    let messages = async |count: usize| {
+        let summary = |(_, body): (_, String)| {
+            let message: Value = body.parse().expect("JSON");
+            json!([message["incident"], message["status"], message["reason"]["code"]])
+        };
+        Vec::from_iter(receiver.gets("incidents", count).await.into_iter().map(summary))
+    };
+    let [firing, resolved] = ["firing", "resolved"].map(|status| json!([1, status, "bad_records"]));
+    assert_eq!(messages(1).await[0], firing);
+
+    let rejected = get(fleet.api(0), "/v1/flows/f/rejected").await["records"].take();
+    assert_eq!(rejected, read_json(&flow.path("rejected.json"))["records"]);
+    assert!(!rejected.to_string().contains("key-of-the-feed"), "{rejected}");
+    let corrected = flow.read("flow.json").replace("mdy", "dmy").parse().expect("JSON");
+    fleet.api(0).put(&corrected).await.expect("the corrected document is accepted");
+    assert!(succeeds(&fleet, "flow rejected f --replay").contains("1 replayed"));
     assert_each_record_once(|sql| flow.query_sqlite(sql)).await;
-    let order = flow.query_sqlite("SELECT group_concat(seq) FROM (SELECT seq FROM trades ORDER BY rowid)");
-    assert_eq!(order, Vec::from_iter((1..=NOW).map(|seq| seq.to_string())).join(","));
-    let recorded = "SELECT count(*) || ' rows' FROM trades
-                    WHERE unixepoch(day) - (SELECT unixepoch(day) FROM trades WHERE seq = 1) BETWEEN 0 AND 60";
-    assert_eq!(flow.query_sqlite(recorded), format!("{THEN} rows"), "the rows that arrived during the recording");
+    assert_eq!(flow.query_sqlite("SELECT topic FROM trades WHERE seq = 3"), "key-of-the-feed");
+    assert_eq!(messages(2).await, [firing, resolved]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollout_that_version_0_5_0_has_stopped_stays_stopped_and_can_be_rolled_back() {
+    let flow = RecordedFlow::extract("0.5.0", "rollout");
+    let (fleet, recorded) = (flow.start_node(&[]).await, read_json(&flow.path("catalog.json")));
+    let api = fleet.api(0);
+    let wave = async || get(api, "/v1/catalogs/c").await["failed_wave"].take();
+    until("the catalog reports its failed wave", TIMEOUT, async || !wave().await.is_null()).await;
+    assert_keeps(&wave().await, &recorded["failed_wave"]);
+
+    succeeds(&fleet, "catalog rollback c");
+    for table in 1..=12 {
+        assert_complete(&flow.path(""), &format!("t{table}")).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,6 +213,11 @@ async fn a_director_keeps_its_planned_downtimes_after_an_upgrade_from_version_0_
     assert_director_continues("0.4.0").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_director_keeps_its_planned_downtimes_after_an_upgrade_from_version_0_5_0() {
+    assert_director_continues("0.5.0").await;
+}
+
 async fn assert_director_continues(version: &str) {
     let (recorded, mut directors) = (unpack(version, "data.tar.gz"), Federation::planned(1));
     let file = fs::read(recorded.path().join("director/downtimes-9072.json")).expect("the downtimes");
@@ -166,7 +234,7 @@ async fn assert_director_continues(version: &str) {
     let response = directors.ask(0, "/data/eu/a.csv").await;
     assert!(response.starts_with("503") && response.contains("replacing disks"), "{response}");
     assert!(["59 min", "60 min"].iter().any(|left| response.contains(left)), "{response}");
-    assert_has_the_metrics_of(version, "director.metrics", directors.fleet.api(0)).await;
+    assert_has_the_released_metrics("director.metrics", directors.fleet.api(0)).await;
 }
 
 #[test]

@@ -1,16 +1,21 @@
-//! The HTTP API, the command line and the schemas of flows and catalogs only grow.
+//! The HTTP API and the command line of release 0.5.0 keep working, and the documents of every release stay valid.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 use tenure_api::openapi;
-use tenure_document::release::{ADDED_TO_CATALOGS, LATER, Release};
+use tenure_document::{
+    flow::{Reason, reason::Code},
+    release::{ADDED_TO_CATALOGS, LATER, Release},
+};
 
 use super::growth::{breaks_of_api, breaks_of_schema, places};
 use crate::support::upgraded::fixtures;
 
-/// The releases whose interfaces are recorded, oldest first.
-const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
+/// All releases, oldest first.
+const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
+/// The releases whose API and command line must keep working.
+const SUPPORTED: &[&str] = RELEASES.split_at(4).1;
 
 fn recorded(version: &str, file: &str) -> Value {
     serde_json::from_slice(&std::fs::read(fixtures(version).join(file)).unwrap()).unwrap()
@@ -25,8 +30,8 @@ fn released_schema() -> Value {
 }
 
 #[test]
-fn a_client_of_any_release_can_use_this_api() {
-    for version in RELEASES {
+fn a_client_of_a_supported_release_can_use_this_api() {
+    for version in SUPPORTED {
         let breaks = breaks_of_api(&recorded(version, "openapi.json"), &openapi::document());
         assert!(breaks.is_empty(), "clients of release {version} lose this:\n{}", breaks.join("\n"));
     }
@@ -51,8 +56,7 @@ fn a_catalog_of_any_release_is_still_valid() {
 
 #[test]
 fn all_released_commands_flags_and_environment_variables_still_exist() {
-    // Commands are recorded from 0.3.0 on.
-    for version in &RELEASES[2..] {
+    for version in SUPPORTED {
         let commands = std::fs::read_to_string(fixtures(version).join("commands.txt")).unwrap();
         for (command, names) in commands.lines().map(|line| line.split_once(": ").unwrap()) {
             let words = command.split(' ').skip(1);
@@ -89,8 +93,7 @@ fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() 
             unknown.is_empty(),
             "tenure_document::release::LATER must list these as newer than {version}: {unknown:?}"
         );
-        // A schema does not describe the contents of strings, or which fields go together.
-        for (place, since) in later().filter(|(place, _)| !place.contains(['~', ' '])) {
+        for (place, since) in later() {
             let is_new = now.iter().any(|it| is_in(it, place)) && !before.iter().any(|it| is_in(it, place));
             assert!(is_new, "{place} is listed for {since}, but is not new");
         }
@@ -104,6 +107,17 @@ fn every_new_field_of_catalogs_is_listed_with_the_release_that_added_it() {
     let is_in_new_field = |place: &str| new.iter().any(|outer| place.starts_with(&format!("{outer}.")));
     let outermost = Vec::from_iter(new.iter().map(String::as_str).filter(|place| !is_in_new_field(place)));
     assert_eq!(outermost, Vec::from_iter(ADDED_TO_CATALOGS.iter().map(|(place, _)| *place)));
+}
+
+/// A node drops a whole status report or record that has an unknown code.
+#[test]
+fn every_reason_is_sent_with_a_code_that_the_previous_release_knows() {
+    let known = std::fs::read_to_string(fixtures(RELEASES[RELEASES.len() - 1]).join("reasons.txt")).unwrap();
+    for &code in Code::ALL {
+        let sent = json!(Reason::new(code, ""))["code"].take();
+        let is_known = known.lines().any(|known| Code::named(known).is_some_and(|known| json!(known) == sent));
+        assert!(is_known, "{sent} needs a substitute; see \"Compatibility\" in CONTRIBUTING.md");
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What users built on an earlier release keeps working: its stored data, its HTTP API, its documents and its metrics.
+//! The stored data and the documents of every release stay readable, and the interfaces of 0.5.0 keep working.
 
 mod data;
 mod growth;
