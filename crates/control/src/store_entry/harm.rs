@@ -95,17 +95,6 @@ impl Harm {
     pub(crate) fn is_due_to_change(&self) -> bool {
         !matches!(self, Harm::Filtered | Harm::FewerRecords | Harm::Down)
     }
-
-    /// Returns the harm that a node of release 0.4.0 reads in place of one that it does not know.
-    pub(super) fn substitute(&self) -> Option<Harm> {
-        match self {
-            Harm::WeakerGuarantee | Harm::PositionWentBack => Some(Harm::OtherPosition),
-            Harm::TimeJump => Some(Harm::Rejections),
-            Harm::NoEligibleNode => Some(Harm::Down),
-            Harm::LostRecords => Some(Harm::FewerRecords),
-            _ => None,
-        }
-    }
 }
 
 impl FromStr for Harm {
@@ -130,7 +119,7 @@ impl FromStr for Harm {
 
 /// The flows that have the same harm. It is displayed as a clause, such as `4 flows are not running`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(from = "StoredHarmedFlows", into = "StoredHarmedFlows")]
+#[serde(from = "StoredHarmedFlows")]
 pub struct HarmedFlows {
     /// The harm.
     pub harm: Harm,
@@ -140,29 +129,19 @@ pub struct HarmedFlows {
     pub example: FlowId,
 }
 
-/// A form of [`HarmedFlows`] that release 0.4.0 can read.
-#[derive(Serialize, Deserialize)]
+/// [`HarmedFlows`] as any release has stored it.
+#[derive(Deserialize)]
 struct StoredHarmedFlows {
     harm: Harm,
     count: usize,
     example: FlowId,
-    /// Present if `harm` is only a substitute.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Release 0.5.0 stored some harms here, and a similar one in `harm`.
     exact: Option<Harm>,
 }
 
 impl From<StoredHarmedFlows> for HarmedFlows {
     fn from(StoredHarmedFlows { harm, count, example, exact }: StoredHarmedFlows) -> HarmedFlows {
         HarmedFlows { harm: exact.unwrap_or(harm), count, example }
-    }
-}
-
-impl From<HarmedFlows> for StoredHarmedFlows {
-    fn from(HarmedFlows { harm, count, example }: HarmedFlows) -> StoredHarmedFlows {
-        match harm.substitute() {
-            Some(substitute) => StoredHarmedFlows { harm: substitute, count, example, exact: Some(harm) },
-            None => StoredHarmedFlows { harm, count, example, exact: None },
-        }
     }
 }
 
@@ -237,9 +216,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_harm_is_stored_in_a_form_that_the_previous_release_can_read() {
-        let flows = HarmedFlows { harm: Harm::NoEligibleNode, count: 2, example: FlowId::new("a").unwrap() };
-        assert_eq!(json!(flows), json!({ "harm": "down", "count": 2, "example": "a", "exact": "no_eligible_node" }));
-        assert_eq!(serde_json::from_value::<HarmedFlows>(json!(flows)).unwrap(), flows);
+    fn a_harm_that_version_0_5_0_stored_with_a_substitute_is_read_exactly() {
+        let stored = json!({ "harm": "down", "count": 2, "example": "a", "exact": "no_eligible_node" });
+        let flows: HarmedFlows = serde_json::from_value(stored).unwrap();
+        assert_eq!(json!(flows), json!({ "harm": "no_eligible_node", "count": 2, "example": "a" }));
     }
 }

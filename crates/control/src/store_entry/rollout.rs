@@ -38,9 +38,9 @@ pub struct Rollout {
     /// Whether the effects that the edit explains only cause a warning.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_lenient: bool,
-    /// The effects that a user has approved, and that release 0.4.0 knows.
+    /// The effects that a user has approved.
     pub(super) accepted: BTreeSet<Harm>,
-    /// The other approved effects.
+    /// Further approved effects, which release 0.5.0 stored separately.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) also_accepted: BTreeSet<Harm>,
 }
@@ -53,9 +53,7 @@ impl Rollout {
 
     /// Lets these harms fail no further wave of this version. Flows that are down cannot be accepted.
     pub fn accept(&mut self, harms: impl IntoIterator<Item = Harm>) {
-        for harm in harms.into_iter().filter(|harm| *harm != Harm::Down) {
-            if harm.substitute().is_some() { &mut self.also_accepted } else { &mut self.accepted }.insert(harm);
-        }
+        self.accepted.extend(harms.into_iter().filter(|harm| *harm != Harm::Down));
     }
 
     /// Returns the harms that a user has approved.
