@@ -1,6 +1,5 @@
 # One flow for each enabled row of the table `feeds`. Every node applies this file when it starts.
 catalog: sample
-guard: strict
 from: { postgres: { url: { env: PG_URL }, query: "select symbol from feeds where enabled" } }
 every: 5s
 flow:

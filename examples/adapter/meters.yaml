@@ -1,6 +1,5 @@
 # One flow for each row of meters.csv. Every flow connects to adapter.py on the node that runs the flow.
 catalog: meters
-guard: strict
 from:
   file: { path: examples/adapter/meters.csv }
 secrets: [key]

@@ -34,11 +34,12 @@ pub(crate) struct PutQuery {
     /// cannot be carried over.
     #[serde(default)]
     keep_positions: bool,
-    /// Set `strict` to treat this version as if its document had `guard: strict`.
+    /// Has no effect, because harm stops every rollout. The only valid value is `strict`.
     #[param(value_type = Option<String>)]
+    #[expect(dead_code, reason = "this field makes the query accept the parameter")]
     guard: Option<RolloutGuard>,
-    /// The harms that are approved in advance, separated by commas, such as `other_table,empty_column:price`. This
-    /// implies `guard=strict`. If the document is unchanged, it applies to the rollout that is in progress.
+    /// The harms that are approved in advance, separated by commas, such as `other_table,empty_column:price`. If the
+    /// document is unchanged, they apply to the rollout that is in progress.
     accept: Option<String>,
     /// Apply the document even if it is a version that was rolled back. Otherwise the response is 409.
     #[serde(default)]
@@ -126,12 +127,11 @@ pub(crate) async fn put(
     let accepted = accepted.map_err(|ParseError(why)| Problem::new(StatusCode::BAD_REQUEST, "bad_query", why))?;
     let options = CatalogOptions {
         keep_positions: query.keep_positions,
-        guard: query.guard,
         accepted,
         force: query.force,
         ..CatalogOptions::default()
     };
-    let (catalogs, is_strict) = (app.backend.catalogs()?, options.is_strict_for(&document));
+    let catalogs = app.backend.catalogs()?;
     let effects;
     let (effect, revision, positions, positions_error, preview) = if query.dry_run {
         let mut refused = app.refused_flows(&document.catalog);
@@ -157,7 +157,7 @@ pub(crate) async fn put(
             preview,
             positions,
             positions_error,
-            effects: effects.iter().map(|it| EffectView::of(it, is_strict, options.accepts(&it.harm))).collect(),
+            effects: effects.iter().map(|it| EffectView::of(it, options.accepts(&it.harm))).collect(),
         }),
     ))
 }
@@ -200,12 +200,8 @@ pub(crate) async fn approve(
     body: Body,
 ) -> Outcome {
     let Approval { digest } = request::options(body).await?;
-    // A script for release 0.4.0 takes the digest from `failed_wave`, which a lenient rollout does not have.
-    let approval = match digest.as_str() {
-        "" | "null" => CatalogChange::ApproveUnstopped,
-        _ => CatalogChange::Approve(digest.parse().map_err(|ParseError(why)| BackendError::Invalid(why))?),
-    };
-    change(&app, name, approval, caller, "approved").await
+    let digest = digest.parse().map_err(|ParseError(why)| BackendError::Invalid(why))?;
+    change(&app, name, CatalogChange::Approve(digest), caller, "approved").await
 }
 
 /// Removes flows whose rows are missing, without waiting for `removals.after` or for an approval. The list is read again

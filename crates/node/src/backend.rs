@@ -34,7 +34,7 @@ use tenure_control::{
     },
 };
 use tenure_document::{
-    catalog::{CatalogDocument, RolloutGuard},
+    catalog::CatalogDocument,
     features::Features,
     flow::{Document, Reason, Spec, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
@@ -294,8 +294,6 @@ pub enum CatalogChange {
     /// Approve changes that the catalog is holding back. These are either flow removals, or updates that were paused
     /// because an earlier group of updates (a wave) failed. The digest identifies the exact list of changes to approve.
     Approve(ListDigest),
-    /// Confirm a lenient rollout, for a script that has found no digest to approve.
-    ApproveUnstopped,
     /// Change no existing flow until the catalog is resumed or rolled back.
     Pause,
     /// End a pause.
@@ -341,8 +339,6 @@ pub struct CatalogOptions {
     /// Whether the flows carry their positions over. The request fails if one of them cannot. Otherwise, an earlier
     /// such request stays in effect unless the document changes the flows.
     pub keep_positions: bool,
-    /// The guard for this version, if the document has none.
-    pub guard: Option<RolloutGuard>,
     /// The harms that are approved in advance.
     pub accepted: Vec<Harm>,
     /// For a rollback, the position from which each of these flows reads its feed again.
@@ -355,11 +351,6 @@ impl CatalogOptions {
     /// Returns the options of a preview or a rollback.
     pub fn keeping(keep_positions: bool) -> CatalogOptions {
         CatalogOptions { keep_positions, force: true, ..CatalogOptions::default() }
-    }
-
-    /// True if the effects of an edit need an approval.
-    pub fn is_strict_for(&self, document: &CatalogDocument) -> bool {
-        self.guard.or(document.guard).is_some() || !self.accepted.is_empty()
     }
 
     /// True if the request approves this harm.

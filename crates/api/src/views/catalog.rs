@@ -109,9 +109,6 @@ pub struct CatalogView {
     /// The flows that have not recovered since the current version changed them. They were too few to stop its rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub harmed_flows: Option<HeldView>,
-    /// The effects that the current version has without an approval, because its guard was not strict.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub effects: Vec<EffectView>,
 }
 
 /// A catalog row that cannot be turned into a flow.
@@ -281,9 +278,7 @@ impl CatalogView {
             fields: held.fields.paths().map(str::to_owned).collect(),
             harms: HarmView::all(&held.harms, snapshot, now),
         };
-        let unapproved = snapshot.records().syncs.get(name).and_then(|sync| sync.value.unapproved.as_ref());
         Some(CatalogView {
-            effects: unapproved.iter().flat_map(|it| &it.effects).map(|it| EffectView::of(it, false, false)).collect(),
             line: CatalogLine::all(snapshot, now).into_iter().find(|line| line.name == name.as_str())?,
             spec: serde_json::to_value(document).unwrap_or_default(),
             bad: status.iter().flat_map(|status| &status.bad).map(BadRowView::from).collect(),

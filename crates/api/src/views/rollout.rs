@@ -84,21 +84,18 @@ pub struct EffectView {
 pub enum EffectApproval {
     /// The request has approved it.
     Given,
-    /// The rollout stops if the first wave shows the effect, and further flows are left.
+    /// The rollout stops if a wave shows the effect.
     Needed,
-    /// The rollout continues without an approval.
-    Waived,
 }
 
 impl EffectView {
-    pub(crate) fn of(effect: &HarmedFlows, is_strict: bool, is_accepted: bool) -> EffectView {
-        let unaccepted = if is_strict { EffectApproval::Needed } else { EffectApproval::Waived };
+    pub(crate) fn of(effect: &HarmedFlows, is_accepted: bool) -> EffectView {
         EffectView {
             harm: effect.harm.argument(),
             detail: effect.as_effect(),
             count: effect.count,
             example: effect.example.to_string(),
-            approval: if is_accepted { EffectApproval::Given } else { unaccepted },
+            approval: if is_accepted { EffectApproval::Given } else { EffectApproval::Needed },
         }
     }
 }

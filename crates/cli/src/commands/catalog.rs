@@ -1,5 +1,6 @@
 //! `tenure catalog`: manages catalogs, the lists of feeds that the cluster reads periodically.
 
+mod compat;
 mod history;
 mod output;
 mod prune;
@@ -59,8 +60,8 @@ pub(super) enum Catalog {
     },
     /// Preview a catalog: a server reads its rows and reports what would change, without changing anything.
     ///
-    /// The command fails if the rows cannot be used, if every row is bad, or if a PostgreSQL role lacks a privilege. On a
-    /// terminal or with `guard: strict`, it also fails if a table lacks columns that the flows would not add.
+    /// The command fails if the rows cannot be used, if every row is bad, if a PostgreSQL role lacks a privilege, or if a
+    /// table lacks columns that the flows would not add.
     Check {
         /// Files or directories with catalog documents, or - for standard input.
         #[arg(required = true, value_name = "FILE")]
@@ -221,9 +222,7 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
             error(&format!("every row of {} is bad; correct the template or the rows", checked.outcome.name));
             is_ok = false;
         }
-        // Scripts for release 0.3.0 run the check before their migration, and expect it to pass.
-        let is_strict = found.document.guard.is_some() || RolloutOptions::default().guard().is_some();
-        is_ok &= checked.is_ok() && !diff.is_some_and(|diff| diff::has_unusable_table(diff, is_strict));
+        is_ok &= checked.is_ok() && !diff.is_some_and(diff::has_unusable_table);
     }
     if is_ok { Ok(()) } else { Err(Failure::Reported(1)) }
 }
@@ -244,18 +243,8 @@ pub(super) async fn apply(
     rollout: &RolloutOptions,
 ) -> Result<Applied, Failure> {
     let name = document.catalog.as_str();
-    let put = async |guard: Option<(&'static str, String)>| {
-        let query = [apply_query(dry_run, keep_positions), rollout.query(), Vec::from_iter(guard)].concat();
-        client.read(client.request(Method::PUT, &["v1", "catalogs", name], &query).json(document)).await
-    };
-    let outcome = match put(rollout.guard()).await {
-        // Release 0.4.0 does not know the parameter, but is always strict.
-        Err(Failure::Usage(_)) if rollout.guard().is_some() => put(None).await,
-        outcome => outcome,
-    };
-    let too_old =
-        |failure: Failure| failure.if_unsupported_before("0.5.0", "accept").if_unsupported_before("0.5.0", "force");
-    let outcome = outcome.map_err(too_old)?;
+    let query = [apply_query(dry_run, keep_positions), rollout.query()].concat();
+    let outcome = client.read(client.request(Method::PUT, &["v1", "catalogs", name], &query).json(document)).await?;
     let status = if dry_run { None } else { Some(after_read(client, name).await?) };
     Ok(Applied { outcome, status })
 }

@@ -41,11 +41,9 @@ pub(super) fn print_settings(changes: &[FieldChangeView]) -> Result<(), Failure>
         .try_for_each(|it| show::line(format!("  {}", field_line(it))))
 }
 
-/// True if a flow would store nothing until a table is fixed. Columns that a later migration may add count only if
-/// `is_strict`.
-pub(super) fn has_unusable_table(diff: &DiffView, is_strict: bool) -> bool {
-    let only_lacks_columns = |table: &TableDiffView| !table.missing_columns.is_empty() && table.cause.is_none();
-    diff.tables.iter().any(|table| !table.is_fixed_by_flows && (is_strict || !only_lacks_columns(table)))
+/// True if a flow would store nothing until a table is fixed.
+pub(super) fn has_unusable_table(diff: &DiffView) -> bool {
+    diff.tables.iter().any(|table| !table.is_fixed_by_flows)
 }
 
 /// Returns a list such as `a, b, c and 7 more`.

@@ -191,7 +191,6 @@ impl Baseline {
             distant: ColumnSet::of(distant),
             // Many upstreams resume with an overlap, which is harmless if the table skips it.
             was_rising: output.counts.rows > 0 && !output.drift.has_gone_back && !new.sink.skips_conflicts(),
-            may_filter: false,
             was_lossless: output.has_loss == Some(false)
                 && matches!(guarantees(old).replay, Replay::Resumes | Replay::Repeats),
         }
@@ -233,7 +232,6 @@ impl Baseline {
         if findings.iter().any(|it| it.harm == Harm::Filtered || (it.harm == Harm::Rejections && it.is_final)) {
             findings.retain(|it| it.harm != Harm::FewerRecords);
         }
-        findings.retain(|it| !(self.may_filter && it.harm == Harm::Filtered));
         findings
     }
 

@@ -33,7 +33,7 @@ pub use crate::store_entry::{
     changed_fields::ChangedFields,
     harm::{Harm, HarmedFlows},
     history::{CatalogAction, EarlierVersion, Stamp, Version},
-    rollout::{Baseline, RecordCounts, Rollout, UnapprovedEffects, Wave, WaveKind},
+    rollout::{Baseline, RecordCounts, Rollout, Wave, WaveKind},
 };
 
 /// A catalog always tolerates this number of bad rows, removed flows or failed flows. Its other limits are

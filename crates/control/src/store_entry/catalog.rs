@@ -19,7 +19,7 @@ use super::{
         CatalogAction, EarlierVersion, MAX_CATALOG_EVENTS, MAX_EARLIER_BYTES, MAX_EARLIER_VERSIONS, Stamp, Stamped,
         Version, push_bounded,
     },
-    rollout::{Rollout, UnapprovedEffects, Wave, WaveKind},
+    rollout::{Rollout, Wave, WaveKind},
 };
 
 /// The stored definition of a catalog.
@@ -166,9 +166,6 @@ pub struct CatalogSync {
     /// Present until the catalog's current version has reached all flows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<Rollout>,
-    /// What the current version has changed although its rollout was lenient.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub unapproved: Option<UnapprovedEffects>,
     /// The flows whose harm the latest wave of the current version has tolerated, until they recover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tolerated: Option<Box<Wave>>,
@@ -212,17 +209,9 @@ impl CatalogSync {
         true
     }
 
-    /// True if a script may expect to approve a wave that the lenient rollout has not stopped at. `None` stands for a
-    /// digest that the script has not found.
-    pub fn has_passed_unapproved(&self, digest: Option<ListDigest>) -> bool {
-        let is_meant = |own: ListDigest| digest.is_none_or(|digest| digest == own || digest.0 == !own.0);
-        self.unapproved.as_ref().is_some_and(|it| !it.effects.is_empty() && is_meant(it.digest))
-            && !self.waves().any(|wave| wave.has_failed)
-    }
-
     /// Starts the rollout of a new version.
-    pub fn start_version(&mut self, rollout: Rollout) {
-        (self.rollout, self.unapproved, self.tolerated) = (Some(rollout), None, None);
+    pub fn start_version(&mut self) {
+        (self.rollout, self.tolerated) = (Some(Rollout::default()), None);
         // A loss is reported for 24 hours, so it would keep an earlier wave from passing after this version has fixed it.
         let baselines =
             self.wave.iter_mut().chain(&mut self.parked).flat_map(|wave| wave.baselines.iter_mut().flatten());
@@ -247,7 +236,7 @@ impl CatalogSync {
             }
         }
         self.retain_waves(|wave| wave.kind == WaveKind::Rows);
-        (self.unapproved, self.tolerated) = (None, None);
+        self.tolerated = None;
         (self.rollout, self.is_paused) = (Some(Rollout { skips_waves: true, restored, ..Rollout::default() }), false);
     }
 

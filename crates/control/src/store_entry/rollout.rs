@@ -10,11 +10,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::vitals::ColumnSet;
 
-use super::{
-    catalog::ListDigest,
-    changed_fields::ChangedFields,
-    harm::{Harm, HarmedFlows},
-};
+use super::{changed_fields::ChangedFields, harm::Harm};
 
 /// The state of a new version of a catalog that has not reached all flows yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -35,9 +31,6 @@ pub struct Rollout {
     pub flows: Option<usize>,
     /// Whether a wave of this version has passed or has been approved.
     pub has_passed_wave: bool,
-    /// Whether the effects that the edit explains only cause a warning.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_lenient: bool,
     /// The effects that a user has approved.
     pub(super) accepted: BTreeSet<Harm>,
     /// Further approved effects, which release 0.5.0 stored separately.
@@ -46,11 +39,6 @@ pub struct Rollout {
 }
 
 impl Rollout {
-    /// Starts the rollout of a new version.
-    pub fn new(is_lenient: bool) -> Rollout {
-        Rollout { is_lenient, ..Rollout::default() }
-    }
-
     /// Lets these harms fail no further wave of this version. Flows that are down cannot be accepted.
     pub fn accept(&mut self, harms: impl IntoIterator<Item = Harm>) {
         self.accepted.extend(harms.into_iter().filter(|harm| *harm != Harm::Down));
@@ -60,15 +48,6 @@ impl Rollout {
     pub fn accepted(&self) -> BTreeSet<Harm> {
         &self.accepted | &self.also_accepted
     }
-}
-
-/// What a version has changed without an approval.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct UnapprovedEffects {
-    /// Identifies the version's first wave, which a script may still approve.
-    pub digest: ListDigest,
-    /// The effects, which may be none.
-    pub effects: Vec<HarmedFlows>,
 }
 
 /// A group of running flows to which a catalog applies its changes at the same time.
@@ -146,9 +125,6 @@ pub struct Baseline {
     /// Whether the flow stored rows, and their positions never went back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_rising: bool,
-    /// Whether the change has another filter, which may drop any share of the records.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub may_filter: bool,
     /// Whether the flow resumed its feed, and had lost no record recently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_lossless: bool,
@@ -165,4 +141,34 @@ pub struct RecordCounts {
     pub filtered: u64,
     /// The number of records that were dropped as repeats.
     pub repeated: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::store_entry::catalog::CatalogSync;
+
+    #[test]
+    fn a_rollout_that_version_0_5_0_stored_keeps_its_progress_and_its_approvals() {
+        let baseline = json!({
+            "token": Token::first(1, 2), "interval_ms": 100, "counts": RecordCounts::default(),
+            "filled": ColumnSet::of([0]), "may_filter": true,
+        });
+        let effect = json!({ "harm": "filtered", "count": 12, "example": "a" });
+        let stored = json!({
+            "wave": { "flows": ["a"], "since": 7, "kind": "first", "baselines": [baseline] },
+            "rollout": { "flows": 12, "is_lenient": true, "accepted": ["filtered"], "also_accepted": ["time_jump"] },
+            "unapproved": { "digest": 1, "effects": [effect] },
+        });
+        let sync: CatalogSync = serde_json::from_value(stored).unwrap();
+        assert_eq!(sync.wave.as_ref().map(|wave| (wave.kind, wave.baselines.len())), Some((WaveKind::First, 1)));
+
+        let rewritten = json!(sync.rollout);
+        // Release 0.5.0 stops for every harm unless a rollout has this field.
+        assert_eq!(rewritten.get("is_lenient"), None);
+        let rollout: Rollout = serde_json::from_value(rewritten).unwrap();
+        assert_eq!((rollout.flows, rollout.accepted()), (Some(12), [Harm::Filtered, Harm::TimeJump].into()));
+    }
 }

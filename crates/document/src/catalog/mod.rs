@@ -51,8 +51,7 @@ pub struct CatalogDocument {
     /// Controls when a flow is removed after its row has disappeared. Default: `{ after: 10m, most: 5% }`.
     #[serde(default)]
     pub removals: RemovalPolicy,
-    /// Set `strict` to make every rollout that changes the table, removes a column or has a similar effect stop for an
-    /// approval. Default: such a rollout stops only if it is applied on a terminal, or with `--wait` or `--accept`.
+    /// Has no effect, because harm stops every rollout. The field remains valid for existing documents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<RolloutGuard>,
     /// Whether the catalog takes over an existing flow when a row produces the same ID. This applies only to flows that
@@ -75,11 +74,11 @@ pub struct CatalogDocument {
     pub templates: Vec<TemplateChoice>,
 }
 
-/// How a rollout treats the effects that an edit of the catalog explains.
+/// The value of a catalog's `guard`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutGuard {
-    /// They need an approval.
+    /// Harm stops a rollout.
     Strict,
 }
 

@@ -2,8 +2,7 @@
 
 use tenure_control::{
     catalog::{
-        BadRow, Catalog, CatalogAction, CatalogSync, EarlierVersion, Rollout, Stamp, reconciler::CatalogCommit,
-        restored_fields,
+        BadRow, Catalog, CatalogAction, CatalogSync, EarlierVersion, Stamp, reconciler::CatalogCommit, restored_fields,
     },
     cluster_state::ClusterState,
     store_entry::Flow,
@@ -61,17 +60,12 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
             existing.replaced(document.clone(), &sync, stamp.clone(), restores.map(|it| it.version.number)),
         ),
     };
-    let is_strict = options.is_strict_for(document);
-    let with_options = |rollout: &mut Rollout| {
-        rollout.is_lenient &= !is_strict;
-        rollout.accept(options.accepted.iter().cloned());
-    };
     let is_new = |harm| sync.rollout.as_ref().is_some_and(|rollout| !rollout.accepted().contains(harm));
     if options.accepted.iter().any(is_new) && sync.waves().any(|wave| wave.has_failed) {
         sync.record(CatalogAction::ApproveWave, stamp.clone());
     }
     if effect == ApplyEffect::Unchanged && !keep {
-        sync.rollout.iter_mut().for_each(with_options);
+        sync.rollout.iter_mut().for_each(|rollout| rollout.accept(options.accepted.clone()));
         return Ok((
             effect,
             if stored_sync.is_some() { put_sync(state, name, Some(&sync)) } else { guarded_txn(state, name) },
@@ -83,10 +77,10 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
         check_rewinds(options)?;
         sync.start_rollback(restored_fields(stored, target));
         sync.rollout.iter_mut().for_each(|rollout| rollout.rewinds = options.rewinds.clone());
-    } else if is_changing && (effect == ApplyEffect::Updated || effect == ApplyEffect::Created && is_strict) {
-        sync.start_version(Rollout::new(!is_strict));
+    } else if is_changing {
+        sync.start_version();
     }
-    sync.rollout.iter_mut().for_each(with_options);
+    sync.rollout.iter_mut().for_each(|rollout| rollout.accept(options.accepted.clone()));
     if keep || is_changing {
         sync.keep_positions(keep);
     }

@@ -54,7 +54,6 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         line.error.iter().map(|why| ("error", format!("{}\nexisting flows are left unchanged", printable(why)))),
     );
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
-    facts.extend(view.effects.iter().map(|it| ("warning", format!("this version {}", printable(&it.detail)))));
     facts.extend(view.harmed_flows.iter().map(|harmed| {
         let flows = format!("not recovered since this version changed them: {}", abbreviated(&harmed.flows));
         ("harmed", Vec::from_iter([flows].into_iter().chain(harmed.harms.iter().map(harm))).join("\n"))
@@ -101,7 +100,7 @@ pub(super) fn rollout(rollout: &RolloutView) -> String {
     }
 }
 
-fn harm(HarmView { detail, example, reason, .. }: &HarmView) -> String {
+pub(super) fn harm(HarmView { detail, example, reason, .. }: &HarmView) -> String {
     let reason = reason.as_ref().map(|it| format!(": {} ({})", it.detail, it.code)).unwrap_or_default();
     format!("{detail}; see {example}{reason}")
 }

@@ -1,15 +1,12 @@
 //! The options of `tenure apply` that concern the rollout of a catalog.
 
-use std::{
-    io::{self, IsTerminal},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use tenure_api::views::{CatalogView, EffectApproval, EffectView, RolloutState};
+use tenure_api::views::{CatalogView, EffectApproval, EffectView, HeldView, RolloutState};
 use tenure_control::catalog::Harm;
 
-use super::{Applied, POLL_INTERVAL, READ_TIMEOUT, output};
+use super::{Applied, POLL_INTERVAL, READ_TIMEOUT, compat::STRICT_GUARD, output};
 use crate::commands::{
     client::Client,
     failure::{Failure, note, warning},
@@ -24,13 +21,11 @@ const APPROVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The options for the catalogs among the documents.
 #[derive(clap::Args, Default)]
 pub(in crate::commands) struct RolloutOptions {
-    /// Wait until each catalog's edit has reached all flows, and fail if its rollout stops. The effects of the edit
-    /// then need an approval, as with `guard: strict`.
+    /// Wait until each catalog's edit has reached all flows, and fail if its rollout stops.
     #[arg(long, conflicts_with = "dry_run")]
     pub(in crate::commands) wait: bool,
     /// Approve this effect of a catalog's edit in advance, such as other_table, filtered or empty_column:NAME. The
-    /// option also continues a rollout that this effect has stopped. Any other effect then needs an approval. Can be
-    /// repeated.
+    /// option also continues a rollout that this effect has stopped. Can be repeated.
     #[arg(long, value_name = "HARM", value_delimiter = ',')]
     accept: Vec<Harm>,
     /// Apply a catalog even if it is a version that was rolled back. Without this option, such a version is refused
@@ -40,16 +35,14 @@ pub(in crate::commands) struct RolloutOptions {
 }
 
 impl RolloutOptions {
-    /// Returns the query parameter that asks for approvals, unless the command runs in a script that predates them.
-    pub(super) fn guard(&self) -> Option<(&'static str, String)> {
-        (self.wait || io::stdin().is_terminal() && io::stderr().is_terminal()).then(|| ("guard", "strict".to_owned()))
-    }
-
-    /// Returns the other query parameters.
+    /// Returns the query parameters.
     pub(super) fn query(&self) -> Vec<(&'static str, String)> {
         let accepted = Vec::from_iter(self.accept.iter().map(Harm::argument));
         let accept = (!accepted.is_empty()).then(|| ("accept", accepted.join(",")));
-        accept.into_iter().chain(self.force.then(|| ("force", "true".to_owned()))).collect()
+        let mut query = vec![(STRICT_GUARD.0, STRICT_GUARD.1.to_owned())];
+        query.extend(accept);
+        query.extend(self.force.then(|| ("force", "true".to_owned())));
+        query
     }
 
     /// Waits until the catalog's version has reached all flows, and updates its status.
@@ -80,14 +73,12 @@ impl RolloutOptions {
                 };
             };
             may_recover &= rollout.state == RolloutState::Stopped && began.elapsed() < patience;
-            match (rollout.state, &view.line.error) {
-                (RolloutState::Paused, _) => break Err(stopped(&name, "the catalog is paused")),
-                (RolloutState::Stopped, _) if !may_recover && view.failed_wave.is_some() => {
-                    break Err(stopped(&name, view.line.wave_failure.as_deref().unwrap_or("a wave has failed")));
-                }
-                (_, Some(why)) if readable_at.elapsed() > READ_TIMEOUT => break Err(stopped(&name, why)),
-                (_, Some(_)) => (),
-                (_, None) => readable_at = Instant::now(),
+            match (rollout.state, &view.failed_wave, &view.line.error) {
+                (RolloutState::Paused, ..) => break Err(stopped(&name, "the catalog is paused")),
+                (RolloutState::Stopped, Some(wave), _) if !may_recover => break Err(harmed(&name, wave)),
+                (.., Some(why)) if readable_at.elapsed() > READ_TIMEOUT => break Err(stopped(&name, why)),
+                (.., Some(_)) => (),
+                (.., None) => readable_at = Instant::now(),
             }
             spinner.set_message(format!("{name}: {}", output::rollout(rollout)));
             spinner.tick();
@@ -105,21 +96,30 @@ fn stopped(name: &str, why: &str) -> Failure {
     ))
 }
 
-/// Says how the rollout treats each effect of the edit that the user has not approved.
+/// Describes the harms of a failed wave, and the ways to continue.
+fn harmed(name: &str, wave: &HeldView) -> Failure {
+    let causes = Vec::from_iter(wave.harms.iter().map(output::harm)).join("\n  ");
+    let mut message = format!(
+        "the rollout of {name} has stopped: {causes}\n  correct the catalog and apply it again, or run `tenure catalog \
+         rollback {name}`; `tenure catalog show {name}` lists the flows"
+    );
+    let mut acceptable =
+        Vec::from_iter(wave.harms.iter().map(|it| it.code.as_str()).filter(|code| code.parse::<Harm>().is_ok()));
+    acceptable.dedup();
+    if !acceptable.is_empty() {
+        message += &format!("\n  if you intend this, apply with --accept {}", acceptable.join(","));
+    }
+    Failure::Failed(message)
+}
+
+/// Warns of each effect of the edit that the user has not approved.
 pub(super) fn warn_of_effects(name: &str, effects: &[EffectView]) {
     let unapproved = || effects.iter().filter(|it| it.approval != EffectApproval::Given);
     for EffectView { detail, example, .. } in unapproved() {
         warning(&format!("the edit of {name} {}; see {example}", show::printable(detail)));
     }
     let harms = show::printable(&Vec::from_iter(unapproved().map(|it| it.harm.as_str())).join(","));
-    match unapproved().next().map(|it| it.approval) {
-        Some(EffectApproval::Needed) => note(&format!(
-            "the rollout stops if its first wave shows this and further flows are left; if you intend it, apply with \
-             --accept {harms}"
-        )),
-        Some(_) => {
-            note("the rollout does not stop for this; to require an approval, set `guard: strict` in the catalog")
-        }
-        None => (),
+    if !harms.is_empty() {
+        note(&format!("the rollout stops if a wave shows this; if you intend it, apply with --accept {harms}"));
     }
 }

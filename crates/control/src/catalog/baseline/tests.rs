@@ -147,18 +147,6 @@ fn the_counters_of_the_run_before_the_change_do_not_count() {
 }
 
 #[test]
-fn a_new_filter_of_a_lenient_rollout_explains_filtered_records_but_not_silence() {
-    let before = Baseline::of(&run(1, 600, [600, 0, 0, 0]), &usual(), &usual(), false, &mut Vec::new());
-    let harms = |counts| {
-        let (baseline, after) = (Baseline { may_filter: true, ..before.clone() }, run(2, 20, counts));
-        Vec::from_iter(
-            baseline.compare(&usual(), Some(&after), after.lasted, &[], &BTreeSet::new()).into_iter().map(|it| it.harm),
-        )
-    };
-    assert_eq!([harms([0, 0, 20, 0]), harms([0; 4])], [vec![], vec![Harm::FewerRecords]]);
-}
-
-#[test]
 fn a_loss_is_a_harm_only_for_a_flow_that_resumed_without_losses() {
     let mut resuming = usual();
     resuming.source = serde_json::from_value(json!({ "tcp": { "address": "h:1", "hello": "{position}" } })).unwrap();

@@ -18,9 +18,9 @@ use tenure_document::{
 
 use super::{CatalogCase, reader::Reader};
 use crate::catalog::{
-    Activity, Baseline, CatalogAction, CatalogSync, ChangedFields, HeldFlows, PendingWave, Rollout, Stamp,
-    UnapprovedEffects, Wave, WaveKind,
-    effects::{changes_filter, is_weaker, loses_nodes},
+    Activity, Baseline, CatalogAction, CatalogSync, ChangedFields, HeldFlows, PendingWave, Rollout, Stamp, Wave,
+    WaveKind,
+    effects::{is_weaker, loses_nodes},
     survey::is_kept_by,
     waves::{self, EVALUATION_DELAY, FIRST_WAVE_SIZE, MAX_PARKED, MAX_PARKED_FLOWS, WaveCase, WaveOutcome, WaveReport},
 };
@@ -150,22 +150,19 @@ impl Reader {
             .unwrap_or_else(|| waiting.iter().copied().take(FIRST_WAVE_SIZE).collect());
         changes.sort_by_key(|(id, _)| *id);
 
-        // A stop that only an approval can end is pointless if no other flow can follow.
-        let is_lenient = sync.rollout.as_ref().is_some_and(|rollout| rollout.is_lenient);
-        let questions_intent =
-            kind != WaveKind::Rows && !is_lenient && self.survey.interruptions().nth(changes.len()).is_some();
+        // A user who edits a row cannot pass `--accept`, so the effects of that edit count as intended.
+        let questions_intent = kind != WaveKind::Rows;
         let documents = |id: &FlowId| (&*case.known.state.flows[id].value.document, &*self.survey.changed[id]);
         let mut columns = Vec::new();
         let mut baseline = |id: &FlowId| {
             let (old, new) = documents(id);
             let output = (case.known.output)(id).filter(|_| !old.same_pipeline(new))?;
-            let may_filter = is_lenient && changes_filter(old, new);
-            Some(Baseline { may_filter, ..Baseline::of(&output, old, new, questions_intent, &mut columns) })
+            Some(Baseline::of(&output, old, new, questions_intent, &mut columns))
         };
         let baselines = changes.iter().map(|(id, _)| baseline(id)).collect();
-        let questioned = || changes.iter().filter(|_| questions_intent).map(|(id, _)| documents(id)).enumerate();
-        let weakened = questioned().map(|(index, (old, new))| (index, guarantees(old).replay, new));
-        let unplaceable = questioned().filter(|(_, (old, new))| loses_nodes(old, new, case.known.state));
+        let edits = || changes.iter().map(|(id, _)| documents(id)).enumerate();
+        let weakened = edits().filter(|(_, (old, new))| questions_intent && is_weaker(new, guarantees(old).replay));
+        let unplaceable = edits().filter(|(_, (old, new))| loses_nodes(old, new, case.known.state));
         (!changes.is_empty()).then(|| Wave {
             flows: changes.iter().map(|(id, _)| FlowId::clone(id)).collect(),
             since: case.known.at,
@@ -176,7 +173,7 @@ impl Reader {
             has_failed: false,
             harmed_by_change: BTreeSet::new(),
             carried: BTreeSet::new(),
-            weakened: weakened.filter(|(_, earlier, new)| is_weaker(new, *earlier)).map(|it| (it.0, it.1)).collect(),
+            weakened: weakened.map(|(index, (old, _))| (index, guarantees(old).replay)).collect(),
             unplaceable: unplaceable.map(|(index, _)| index).collect(),
         })
     }
@@ -218,13 +215,6 @@ impl Reader {
         if rollout.flows.is_none() {
             rollout.flows = Some(self.survey.changed.len());
             rollout.needs_check = self.survey.interruptions().next().is_some() && case.sync.waves().next().is_none();
-        }
-        let first =
-            sync.wave.as_ref().filter(|wave| wave.kind == WaveKind::First && wave.since >= case.catalog.modified);
-        if let Some(wave) = first.filter(|_| rollout.is_lenient && sync.unapproved.is_none()) {
-            let (mut effects, accepted) = (self.survey.effects(case.known.state), rollout.accepted());
-            effects.retain(|it| !accepted.contains(&it.harm));
-            sync.unapproved = Some(UnapprovedEffects { digest: wave.digest(), effects });
         }
         let is_held_by_rows = |fields| {
             sync.waves().any(|wave| wave.kind == WaveKind::Rows && wave.has_failed && wave.fields.overlaps(fields))

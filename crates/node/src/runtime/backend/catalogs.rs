@@ -359,12 +359,6 @@ fn changed(
             sync.is_paused = false;
             sync.record(CatalogAction::Resume, stamp.clone());
         }
-        CatalogChange::ApproveUnstopped if sync.has_passed_unapproved(None) => (),
-        CatalogChange::ApproveUnstopped => {
-            return Err(BackendError::Invalid(format!(
-                "the digest is missing; `tenure catalog show {name}` prints it"
-            )));
-        }
         CatalogChange::Approve(digest) => {
             let failed = status.into_iter().flat_map(|it| it.failed_wave.iter().chain(&it.earlier_failed_waves));
             let harms = failed.filter(|wave| wave.digest == digest).flat_map(|wave| &wave.harms);
@@ -374,7 +368,7 @@ fn changed(
                 }
             } else if sync.approve_wave(digest, harms.map(|it| it.harm.clone())) {
                 sync.record(CatalogAction::ApproveWave, stamp.clone());
-            } else if !sync.has_passed_unapproved(Some(digest)) {
+            } else {
                 let why = format!(
                     "{digest} does not match the changes of {name} that are waiting for approval; see `tenure \
                      catalog show {name}`"

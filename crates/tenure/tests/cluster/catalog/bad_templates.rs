@@ -196,7 +196,7 @@ impl Installation {
         let url = json!({ "value": bed.url.replace("//postgres@", "//writer@") });
         let mut catalog = customers(&bed, json!({ "postgres": { "url": url, "query": "select * from feeds" } }));
         catalog["flow"]["sink"] = documents::postgres("PG_URL");
-        (catalog["guard"], catalog["flow"]["sink"]["postgres"]["url"]) = (json!("strict"), url);
+        catalog["flow"]["sink"]["postgres"]["url"] = url;
         write(&bed, "customers.json", &catalog);
         run(&bed, 0, "apply -f customers.json");
         let running = feeds.values().filter(|(_, kind)| *kind != FeedKind::Down).count();

@@ -88,12 +88,7 @@ async fn a_dry_run_of_a_catalog_finds_a_missing_column_in_a_database_that_only_a
     catalog["every"] = json!("3s");
     catalog["flow"]["sink"]["postgres"]["columns"]["price"] = json!("/price");
     write(bed, "next.json", &catalog);
-    let mut strict = catalog.clone();
-    strict["guard"] = json!("strict");
-    write(bed, "strict.json", strict);
-    for (line, expected_code) in
-        [("apply -f next.json --dry-run", 0), ("catalog check next.json", 0), ("catalog check strict.json", 1)]
-    {
+    for (line, expected_code) in [("apply -f next.json --dry-run", 0), ("catalog check next.json", 1)] {
         let (code, output) = tenure(bed, line);
         for expected in [
             r#"every: "2s" -> "3s""#,

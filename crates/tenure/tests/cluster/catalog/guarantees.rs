@@ -62,7 +62,7 @@ impl Installation {
         let columns =
             json!({ "feed": "/feed", "seq": { "at": "/seq", "type": "bigint" }, "at": { "at": "/at", "epoch": "ms" } });
         let mut catalog = json!({
-            "catalog": "customers", "from": { "file": { "path": rows } }, "every": "2s", "guard": "strict",
+            "catalog": "customers", "from": { "file": { "path": rows } }, "every": "2s",
             "flow": {
                 "id": "c.${id}", "params": { "feed": "${id}" }, "labels": { "customer": "${customer}" },
                 "source": { "tcp": { "address": address, "hello": "SUBSCRIBE {feed} FROM {position|0}\n" } },

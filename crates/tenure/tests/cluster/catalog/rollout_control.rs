@@ -1,5 +1,6 @@
 //! Tests of `catalog pause`, `catalog resume`, `catalog approve` and `catalog rollback`.
 
+use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::{FeedPlan, FeedServer};
 
@@ -63,12 +64,13 @@ async fn a_paused_rollout_starts_no_wave_until_it_is_resumed() {
 
 #[tokio::test]
 async fn a_change_of_the_table_needs_only_one_approval() {
-    // The flows need three waves. With two, the second would be the last, and the last wave's table is not checked.
+    // The flows need three waves.
     const FLOWS: usize = 9;
     let (node, feeds) = (Node::start().await, FeedServer::start(&FeedPlan::new(FLOWS)).expect("a feed server"));
     let mut catalog = catalog(&node, subscription(&feeds, "{position}"), &["acme"; FLOWS]);
     apply(&node, &catalog, "");
     wait_until_steady(&node).await;
+    // A document with `guard` remains valid.
     (catalog["guard"], catalog["flow"]["sink"]["sqlite"]["table"]) = (json!("strict"), json!("other"));
     assert!(apply(&node, &catalog, "").contains("--accept other_table"));
     let rollout = json!({ "state": "stopped", "flows": FLOWS, "changed": 4 });
@@ -89,39 +91,55 @@ async fn a_change_of_the_table_needs_only_one_approval() {
     assert_eq!(node.select("count(DISTINCT feed)", "other"), [FLOWS.to_string()]);
 }
 
-/// Starts a catalog whose flows need two waves.
-async fn five_steady_flows() -> (Node, FeedServer, Value) {
-    let (node, feeds) = (Node::start().await, FeedServer::start(&FeedPlan::new(5)).expect("a feed server"));
-    let catalog = catalog(&node, subscription(&feeds, "{position}"), &["acme"; 5]);
+/// Starts a catalog, and waits until its flows are steady. The first wave has four flows.
+async fn steady_flows(count: usize) -> (Node, FeedServer, Value) {
+    let (node, feeds) = (Node::start().await, FeedServer::start(&FeedPlan::new(count)).expect("a feed server"));
+    let catalog = catalog(&node, subscription(&feeds, "{position}"), &vec!["acme"; count]);
     apply(&node, &catalog, "");
     wait_until_steady(&node).await;
     (node, feeds, catalog)
 }
 
 #[tokio::test]
-async fn a_script_can_change_the_table_the_columns_and_the_filter_without_an_approval() {
-    let (node, _feeds, mut catalog) = five_steady_flows().await;
-    prints(&node, "catalog approve c null", 1, &["the digest is missing"]);
-    let flow = &mut catalog["flow"];
-    (flow["sink"]["sqlite"]["table"], flow["sink"]["sqlite"]["columns"]) = (json!("other"), json!({ "feed": "/feed" }));
-    flow["codec"]["ndjson"]["where"] = json!({ "/feed": "f004" });
-    let output = apply(&node, &catalog, "");
-    let effects =
-        ["gives 5 flows another table", "removes the column seq from 5 flows", "gives 5 flows another filter"];
-    assert!(effects.iter().all(|effect| output.contains(effect)) && output.contains("does not stop"), "{output}");
-    let wave = shows(&node, "catalogs/c", json!({ "to_change": 1 })).await["pending_wave"]["digest"].take();
+async fn a_mistyped_filter_that_is_applied_through_the_api_stops_in_the_first_wave() {
+    let (node, _feeds, mut catalog) = steady_flows(12).await;
+    catalog["flow"]["codec"]["ndjson"]["where"] = json!({ "/tpye": "trade" });
+    let body = ("application/json", catalog.to_string());
+    node.api.call(Method::PUT, "/v1/catalogs/c", Some(body)).await.expect("the catalog is applied");
+    let rollout = json!({ "state": "stopped", "flows": 12, "changed": 4 });
+    shows(&node, "catalogs/c", json!({ "rollout": rollout, "held_changes": 8 })).await;
 
-    shows(&node, "catalogs/c", json!({ "rollout": null, "to_change": 0 })).await;
-    assert_eq!(history(&node, &["action"]), json!([["rollout_finished"], ["applied"], ["applied"]]));
-    prints(&node, "catalog show c", 0, &effects);
-    prints(&node, &format!("catalog approve c {}", wave.as_str().expect("a digest")), 0, &["approved"]);
-    prints(&node, "catalog approve c null", 0, &["approved"]);
-    prints(&node, "catalog approve c 7f3a91c2", 4, &["does not match"]);
+    node.write("document.json", catalog.to_string());
+    let stop = ["4 flows filter out far more records", "tenure catalog rollback c", "--accept filtered"];
+    prints(&node, "apply -f document.json --wait", 1, &stop);
+    prints(&node, "catalog approve c null", 1, &["is not a digest"]);
+    shows(&node, "catalogs/c", json!({ "rollout": rollout })).await;
+}
+
+#[tokio::test]
+async fn a_placement_that_no_node_satisfies_fails_even_the_last_wave_until_it_is_accepted() {
+    let (node, _feeds, mut catalog) = steady_flows(3).await;
+    catalog["flow"]["placement"] = json!({ "require": { "zone": "nowhere" } });
+    node.write("document.json", catalog.to_string());
+    let stop = ["3 flows now require labels that no node has", "correct the catalog", "--accept no_eligible_node"];
+    prints(&node, "apply -f document.json --wait", 1, &stop);
+    apply(&node, &catalog, "--wait --accept no_eligible_node");
+}
+
+#[tokio::test]
+async fn rows_that_require_labels_that_no_node_has_stop_in_the_first_wave() {
+    let (node, _feeds, mut catalog) = steady_flows(5).await;
+    catalog["flow"]["placement"] = json!({ "require": { "zone": "${zone|null}" } });
+    apply(&node, &catalog, "--wait");
+    let row = |n| json!({ "feed": format!("f{n:03}"), "customer": "acme", "zone": "nowhere" });
+    node.write("rows.json", Value::from_iter((0..5).map(row)).to_string());
+    let cause = "4 flows now require labels that no node has, and cannot fail over";
+    shows(&node, "catalogs/c", json!({ "wave_failure": cause, "held_changes": 1 })).await;
 }
 
 #[tokio::test]
 async fn apply_with_wait_fails_for_a_weaker_guarantee_or_a_lack_of_nodes_until_they_are_accepted() {
-    let (node, feeds, mut catalog) = five_steady_flows().await;
+    let (node, feeds, mut catalog) = steady_flows(5).await;
     catalog["flow"]["source"] = subscription(&feeds, "now");
     catalog["flow"]["placement"] = json!({ "require": { "zone": "nowhere" } });
     node.write("document.json", catalog.to_string());
