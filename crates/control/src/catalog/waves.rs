@@ -213,7 +213,7 @@ impl Wave {
             Activity::Idle => MIN_RECORDS_TIMEOUT,
             Activity::Unsettled => RESTART_TIMEOUT,
         };
-        findings.retain(|it| it.harm.is_due_to_change());
+        findings.retain(|it| it.harm.is_due_to_change() && it.harm != Harm::Down);
         findings.push(Finding { harm: Harm::Down, is_final: case.waited >= timeout });
         findings
     }

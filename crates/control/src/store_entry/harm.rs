@@ -90,10 +90,10 @@ impl Harm {
         }
     }
 
-    /// True if only the change can explain the harm. A feed may also go quiet or down on its own, and it then sends only
+    /// True if the harm is attributed to the change. A feed may also go quiet on its own, and it then sends only
     /// heartbeats, which are filtered out.
     pub(crate) fn is_due_to_change(&self) -> bool {
-        !matches!(self, Harm::Filtered | Harm::FewerRecords | Harm::Down)
+        !matches!(self, Harm::Filtered | Harm::FewerRecords)
     }
 }
 
