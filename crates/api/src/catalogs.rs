@@ -41,7 +41,8 @@ pub(crate) struct PutQuery {
     /// The harms that are approved in advance, separated by commas, such as `other_table,empty_column:price`. If the
     /// document is unchanged, they apply to the rollout that is in progress.
     accept: Option<String>,
-    /// Apply the document even if it is a version that was rolled back. Otherwise the response is 409.
+    /// Apply the document even if it is a version that was rolled back. Otherwise the response is 409. The option
+    /// also releases the rows that the catalog has held since an upgrade.
     #[serde(default)]
     force: bool,
     /// Why the catalog is changed, in up to 200 characters. The history keeps it with the name of the API token.

@@ -343,7 +343,7 @@ pub struct CatalogOptions {
     pub accepted: Vec<Harm>,
     /// For a rollback, the position from which each of these flows reads its feed again.
     pub rewinds: BTreeMap<FlowId, String>,
-    /// Whether the document may be one that was rolled back.
+    /// Whether the document may be one that was rolled back. Except in a rollback, it also confirms the catalog's list.
     pub force: bool,
 }
 

@@ -33,20 +33,6 @@ impl BadRow {
     }
 }
 
-/// A row that release 0.2.0 parsed differently.
-#[derive(Clone, PartialEq, Debug)]
-struct FormerReading {
-    /// The flow document that release 0.2.0 produced from the row.
-    document: Box<Document>,
-    /// The flow ID that the current release derives from the row. `None` if the catalog does not select the row, or the
-    /// row has no valid ID.
-    current: Option<FlowId>,
-    is_bad_now: bool,
-    /// True if release 0.2.0 parsed the row incorrectly. Its incorrect `document` is then used only to prevent a change
-    /// to the flow's ID or sink.
-    was_wrong: bool,
-}
-
 /// All rows returned by one read of a catalog.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Listing {
@@ -59,7 +45,8 @@ pub struct Listing {
     /// The invalid IDs found in rows, after trimming and conversion to lower case. An existing flow with one of these
     /// IDs is not removed, because the row was probably meant for that flow.
     pub(super) resembled: BTreeSet<FlowId>,
-    formers: Vec<FormerReading>,
+    /// Whether an earlier release may have stored other flows for the same rows.
+    pub may_be_misread: bool,
     /// Notices for the user about the list as a whole.
     pub notices: Vec<String>,
     /// The catalog's `split`. Each row is added with its complete list, because the division depends on the flows that
@@ -107,52 +94,6 @@ impl Listing {
             let parts = rows.iter().flat_map(|row| split::stored_parts(state, row).into_values());
             let ids = Vec::from_iter(parts.map(|flow| &flow.document.id).filter(|id| !self.good.contains_key(*id)));
             rows.extend(ids.into_iter().cloned());
-        }
-    }
-
-    /// Remembers the flow document that release 0.2.0 produced from a catalog row, if the current release produces a
-    /// different result. `row` is the current release's result.
-    pub fn add_former(&mut self, document: Document, row: Option<&Result<Document, BadRow>>, was_wrong: bool) {
-        if row.is_none_or(|row| row.as_ref() != Ok(&document)) {
-            let current =
-                row.and_then(|row| row.as_ref().map_or_else(|bad| bad.flow.clone(), |it| Some(it.id.clone())));
-            let is_bad_now = row.is_some_and(Result::is_err);
-            self.formers.push(FormerReading { document: Box::new(document), current, is_bad_now, was_wrong });
-        }
-    }
-
-    /// Protects existing flows from changes in how catalog rows are parsed since release 0.2.0. The new parsing could
-    /// remove a flow or make it lose its position. In those cases, the document that 0.2.0 produced is used instead.
-    ///
-    /// `stored` looks up the current document of one of the catalog's flows.
-    pub(super) fn keep_former_readings<'s>(&mut self, stored: impl Fn(&FlowId) -> Option<&'s Document>) {
-        let mut kept = Vec::new();
-        for FormerReading { document, current, is_bad_now, was_wrong } in std::mem::take(&mut self.formers) {
-            let Some(running) = stored(&document.id) else { continue };
-            let is_kept = if current.as_ref() == Some(&document.id) {
-                let moves = |now: &Document| running.sink == document.sink && now.sink != document.sink;
-                self.good.get(&document.id).is_some_and(|now| moves(now) || !was_wrong && *running == *document)
-            } else {
-                !self.has(&document.id) && current.as_ref().is_none_or(|id| stored(id).is_none())
-            };
-            if !is_kept {
-                continue;
-            }
-            kept.push(document.id.clone());
-            if is_bad_now || current.is_some_and(|id| self.good.remove(&id).is_none()) {
-                self.bad_ids.insert(document.id);
-            } else {
-                self.good.insert(document.id.clone(), document);
-            }
-        }
-        if let Some(first) = kept.first() {
-            let others = if kept.len() > 1 { format!(" and {} more", kept.len() - 1) } else { String::new() };
-            self.notices.push(format!(
-                "release 0.2.0 read a value in the row of {first}{others} differently from this release (for \
-                 example, 007 in YAML or 2.0 in CSV); the flow keeps the old value so that it does not lose \
-                 its position. Edit the row to contain the value that the flow uses, in quotes, so that a \
-                 rebuilt cluster uses the same value"
-            ));
         }
     }
 

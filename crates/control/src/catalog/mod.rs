@@ -14,6 +14,7 @@ mod carried;
 mod diff;
 mod effects;
 mod listing;
+mod misread;
 pub mod reconciler;
 mod removals;
 pub mod split;

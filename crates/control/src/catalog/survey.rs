@@ -47,6 +47,8 @@ pub struct Survey {
     /// The rows with a part that cannot be written. Until the next read, their parts are neither changed nor removed,
     /// because they may have items that were meant for that part.
     held_rows: BTreeSet<FlowId>,
+    /// See [`Listing::may_be_misread`]. [`Survey::hold_misread_flows`] clears it unless it holds a flow.
+    pub(super) may_be_misread: bool,
 }
 
 impl Survey {
@@ -58,8 +60,6 @@ impl Survey {
 
     /// Compares a listing of the catalog `owner` with the flows in `state`.
     pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
-        let is_own = |flow: &Flow| !flow.forget && ownership_conflict(flow, owner, adopt, state).is_none();
-        listing.keep_former_readings(|id| Some(&*state.flows.get(id).filter(|it| is_own(&it.value))?.value.document));
         let is_split = listing.split.is_some();
         listing.divide(state);
         let owned = || state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, owner)).map(|(id, _)| id);
@@ -77,6 +77,7 @@ impl Survey {
             bad: listing.bad,
             notices: listing.notices,
             is_split,
+            may_be_misread: listing.may_be_misread,
             ..Survey::default()
         };
         for (id, document) in listing.good {

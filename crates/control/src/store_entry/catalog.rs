@@ -178,6 +178,10 @@ pub struct CatalogSync {
     /// The highest number among the removed parts of rows that `split` has divided. New parts get higher numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired_part: Option<u32>,
+    /// Whether a read of the list has matched the flows that a release before 0.6.0 has stored, or a user has approved
+    /// the differences.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_list_confirmed: bool,
 }
 
 impl CatalogSync {

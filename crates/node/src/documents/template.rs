@@ -8,7 +8,6 @@ mod array;
 mod expansion;
 mod filter;
 mod flow;
-mod former;
 mod items;
 mod list_check;
 mod place;

@@ -60,6 +60,9 @@ pub fn applied(state: &ClusterState, update: CatalogUpdate<'_>) -> Result<(Apply
             existing.replaced(document.clone(), &sync, stamp.clone(), restores.map(|it| it.version.number)),
         ),
     };
+    if options.force && restores.is_none() && !sync.is_list_confirmed {
+        (sync.is_list_confirmed, sync.reads_requested) = (true, sync.reads_requested + 1);
+    }
     let is_new = |harm| sync.rollout.as_ref().is_some_and(|rollout| !rollout.accepted().contains(harm));
     if options.accepted.iter().any(is_new) && sync.waves().any(|wave| wave.has_failed) {
         sync.record(CatalogAction::ApproveWave, stamp.clone());

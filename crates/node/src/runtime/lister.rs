@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 use serde_json::value::RawValue;
-use tenure_codec::list::MAX_LIST_ROWS;
+use tenure_codec::list::{MAX_LIST_ROWS, RowList};
 use tenure_control::{
     catalog::{Listing, split::divide},
     cluster_state::ClusterState,
@@ -48,13 +48,12 @@ impl Lister {
         let read = self.world.timeout(READ_TIMEOUT, self.rows.read(&catalog.from)).await;
         let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the catalog's rows"))??;
         template.check_list(&rows)?;
-        let (mut listing, format) = (Listing::default(), rows.format);
+        let mut listing = Listing::default();
         listing.split.clone_from(&catalog.split);
         listing.notices = template.notices(rows.rows());
-        let (mut progress, was_wrong) = (ListProgress::default(), format == Some(RowFormat::Yaml));
+        listing.may_be_misread = may_be_misread(&rows);
+        let mut progress = ListProgress::default();
         for (row, number) in rows.into_iter().zip(1..) {
-            let mut former = template.former_flow(&row, format);
-            former.iter_mut().try_for_each(|document| progress.seal(document, keyring))?;
             let mut enclosing_bytes = None;
             for mut flow in template.fill(number, &row) {
                 if let Ok(document) = &mut flow {
@@ -63,15 +62,20 @@ impl Lister {
                 } else {
                     progress.count_bad_row(*enclosing_bytes.get_or_insert_with(|| template.enclosing_bytes(&row)))?;
                 }
-                former.take().into_iter().for_each(|former| listing.add_former(former, Some(&flow), was_wrong));
                 listing.add(flow);
                 progress.step(&*self.world).await;
             }
-            former.into_iter().for_each(|former| listing.add_former(former, None, was_wrong));
             progress.step(&*self.world).await;
         }
         Ok(listing)
     }
+}
+
+/// True if release 0.2.0 may have stored other flows for these rows. It read some numbers in CSV and YAML differently,
+/// and `${lower(key)}` as the name of a column.
+fn may_be_misread(list: &RowList) -> bool {
+    matches!(list.format, Some(RowFormat::Csv | RowFormat::Yaml))
+        || list.rows().first().is_some_and(|row| row.get().to_lowercase().contains("\"lower("))
 }
 
 /// Decrypts the catalog's secrets, and parses its template.

@@ -160,14 +160,14 @@ impl Reader {
         }
     }
 
-    fn take_read(&mut self, CatalogCase { now, known, catalog, .. }: CatalogCase<'_>) {
+    fn take_read(&mut self, CatalogCase { now, known, catalog, sync, .. }: CatalogCase<'_>) {
         let document = &catalog.value.document;
         let read = match std::mem::replace(&mut self.reading, Reading::Next(now.after(document.every.0))) {
             Reading::Ended(read) => read,
             other @ (Reading::Next(_) | Reading::UnderWay) => return self.reading = other,
         };
         (self.reads_completed, self.ended_at, self.report_at) = (Some(self.reads_requested), now, now);
-        let survey = match read {
+        let mut survey = match read {
             Ok(listing) => Survey::of(listing, &self.owner, document.adopt, known.state),
             Err(ListError(why)) => {
                 self.reading = Reading::Next(now.after(document.every.0.min(MAX_READ_RETRY_DELAY)));
@@ -178,6 +178,7 @@ impl Reader {
         if self.error.is_some() {
             return (self.survey.bad, self.survey.notices) = (survey.bad, survey.notices);
         }
+        survey.hold_misread_flows(sync, known.state);
         self.removals.read(now, &survey, document.removals);
         (self.survey, self.read_at) = (survey, Some(now));
         self.last_changes.clear();

@@ -32,8 +32,8 @@ struct Flows(ClusterState);
 
 impl Flows {
     fn survey(&self, row: Result<Document, BadRow>, max: Option<u32>) -> Survey {
-        let mut listing = Listing::default();
-        listing.split = max.map(|max| ListSplit { param: "s".to_owned(), max });
+        let mut listing =
+            Listing { split: max.map(|max| ListSplit { param: "s".to_owned(), max }), ..Listing::default() };
         listing.add(row);
         Survey::of(listing, &owner(), true, &self.0)
     }
@@ -149,8 +149,7 @@ fn a_row_gets_no_new_flows_while_one_of_its_flows_was_applied_by_hand() {
         }
         let by_hand = Flow::new(Document { id: id.clone(), ..row(items) });
         flows.0.flows.insert(id.clone(), Stored::fresh(Arc::new(by_hand), Revision(1)));
-        let mut listing = Listing::default();
-        listing.split = Some(ListSplit { param: "s".to_owned(), max: 1 });
+        let mut listing = Listing { split: Some(ListSplit { param: "s".to_owned(), max: 1 }), ..Listing::default() };
         listing.add(Ok(row("abc")));
         assert_eq!(Survey::of(listing.clone(), &owner(), true, &flows.0).new.len(), 2, "with `adopt`");
         let survey = Survey::of(listing, &owner(), false, &flows.0);

@@ -187,12 +187,6 @@ impl FlowTemplate {
         })
     }
 
-    /// Returns whether the template contains `${lower(column)}`.
-    pub(super) fn lowers(&self, column: &str) -> bool {
-        let mut pieces = self.slots().flat_map(|(_, slot)| &slot.pieces);
-        pieces.any(|piece| matches!(piece, TemplatePiece::Column { name, is_lowered: true, .. } if name == column))
-    }
-
     pub(super) fn id(&self) -> Option<&Slot> {
         self.slots().map(|(_, slot)| slot).find(|slot| slot.place == FieldKind::Id)
     }

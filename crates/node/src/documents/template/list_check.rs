@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 use tenure_codec::list::{MAX_LIST_ROWS, RowList};
 use tenure_document::catalog::{ListError, RowFormat};
 
-use super::{Template, filter, row::Row, slot};
+use super::{Template, filter, row::Row};
 
 /// Maximum number of warnings about columns that the template uses but no row has.
 const MAX_NOTICES: usize = 20;
@@ -56,12 +56,7 @@ impl Template {
         let notice = |column| {
             format!("no row has a value for the column {column}; check its spelling against the list's column names")
         };
-        let has_no_stand_in = |column: &&str| {
-            let stand_in = slot::column_named_lower(column);
-            !self.flows.iter().any(|flow| flow.lowers(column))
-                || !self.absent(BTreeSet::from([stand_in.as_str()]), rows).is_empty()
-        };
-        self.absent(columns, rows).into_iter().filter(has_no_stand_in).take(MAX_NOTICES).map(notice).collect()
+        self.absent(columns, rows).into_iter().take(MAX_NOTICES).map(notice).collect()
     }
 
     /// Returns the columns for which no row has a value. The result is empty if there are no rows.

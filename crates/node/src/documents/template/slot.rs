@@ -26,19 +26,9 @@ pub(super) fn columns(pieces: &[Piece]) -> impl Iterator<Item = &str> {
     pieces.iter().filter_map(|piece| if let Piece::Column { name, .. } = piece { Some(name.as_str()) } else { None })
 }
 
-/// Returns the column name `lower(key)` for the column `key`. `${lower(key)}` falls back to a column with this literal
-/// name if the row has no `key` column.
-///
-/// The fallback keeps templates from release 0.2.0 working. Some databases name a result column after its SQL
-/// expression, and in that release `${lower(key)}` referred to such a column.
-pub(super) fn column_named_lower(name: &str) -> String {
-    format!("lower({name})")
-}
-
 fn cell_of(row: &Row<'_>, name: &str, is_lowered: bool) -> Result<Option<Cell>, String> {
     match row.get(name)? {
         Some(cell) if is_lowered => Ok(Some(Cell { text: cell.text.to_lowercase(), ..cell })),
-        None if is_lowered => row.get(&column_named_lower(name)),
         cell => Ok(cell),
     }
 }

@@ -90,13 +90,12 @@ fn the_error_for_an_invalid_flow_id_includes_the_normalised_id() {
 fn the_lower_function_converts_a_row_value_to_lower_case() {
     let keys = json!({
         "id": "c.${lower(id)}", "params": { "key": "${lower(key)}" },
-        "labels": { "plan": "${lower(/contract/plan)}", "zone": "${lower(zone)|EU}", "old": "${lower(name)}" },
+        "labels": { "plan": "${lower(/contract/plan)}", "zone": "${lower(zone)|EU}" },
     });
-    let row =
-        r#"{"id": "Acme-EU", "key": "ÄB", "contract": {"plan": "Gold"}, "lower(name)": "n", "host": "h", "port": 1}"#;
+    let row = r#"{"id": "Acme-EU", "key": "ÄB", "contract": {"plan": "Gold"}, "host": "h", "port": 1}"#;
     let flow = flow(keys.clone(), row);
     assert_eq!((&flow["id"], &flow["params"]["key"]), (&json!("c.acme-eu"), &json!({ "value": "äb" })));
-    assert_eq!(flow["labels"], json!({ "plan": "gold", "zone": "EU", "old": "n" }));
+    assert_eq!(flow["labels"], json!({ "plan": "gold", "zone": "EU" }));
     let notices = template(keys).notices(&[serde_json::from_str(row).unwrap()]);
     assert!(matches!(&notices[..], [only] if only.contains("column zone;")), "{notices:?}");
 
@@ -158,27 +157,6 @@ fn a_template_warns_about_a_column_that_no_row_has_in_any_letter_case() {
     assert_eq!(flow(keys.clone(), row)["labels"]["a"], "y");
     let notices = template(keys).notices(&[serde_json::from_str(row).unwrap()]);
     assert!(matches!(&notices[..], [only] if only.contains("column nmae;")), "{notices:?}");
-}
-
-#[test]
-fn a_template_can_compute_the_legacy_flow_ids_of_release_0_2_0() {
-    use tenure_document::catalog::RowFormat::{Csv, Json, Yaml};
-    let template = template(json!({}));
-    for (text, format, current, former) in [
-        ("- id: 007", Yaml, "c.007", Some("c.7")),
-        ("- id: 0x1f", Yaml, "c.0x1f", Some("c.31")),
-        ("- id: -008", Yaml, "c.-008", Some("c.-8")),
-        ("- id: 7", Yaml, "c.7", None),
-        ("id\n101.0", Csv, "c.101", Some("c.101.0")),
-        ("id\n007", Csv, "c.007", None),
-        (r#"[{"id": 101.0}]"#, Json, "c.101", None),
-    ] {
-        let rows = tenure_codec::list::text::parse(text.as_bytes(), format, "", "").unwrap();
-        let id = template.fill(1, &rows.rows()[0]).next().unwrap().unwrap().id;
-        assert_eq!(id.as_str(), current);
-        let flow = template.former_flow(&rows.rows()[0], rows.format);
-        assert_eq!(flow.as_ref().map(|flow| flow.id.as_str()), former, "{text}");
-    }
 }
 
 /// Returns the keys of a template that may have the given `continuity` section.

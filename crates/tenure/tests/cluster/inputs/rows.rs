@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
 
-use super::node::{Node, ingest, program};
-use crate::support::cluster::released;
+use super::node::{Node, ingest};
 
 pub(super) fn catalog(from: Value) -> Value {
     let flow = json!({
@@ -51,26 +50,6 @@ async fn yaml_values_that_look_like_numbers_stay_as_written() {
     let rows = "- { id: 007, name: 1.10 }\n- { id: b, name: +4917 }\n- { id: c, name: 12345678901234567890123 }";
     let flows = flows_of(&Node::start().await, "rows.yaml", rows);
     assert_eq!(flows, ["c.007 1.10", "c.b +4917", "c.c 12345678901234567890123"]);
-}
-
-#[tokio::test]
-async fn an_upgrade_from_release_0_2_0_does_not_change_the_numeric_ids_of_catalog_flows() {
-    let mut node = Node::start_as(released("0.2.0")).await;
-    let rows = "- { id: 007, name: 1, plan: 7 }\n- { id: 5, name: 01, plan: 7 }\n- { id: 6, name: 1, plan: 007 }";
-    let mut catalog = write_rows(&node, "rows.yaml", rows);
-    catalog["where"] = json!({ "plan": 7 });
-    catalog["flow"]["sink"] = json!({ "sqlite": { "path": "feeds.db", "table": "t_${name}" } });
-    node.write("catalog.json", catalog.to_string());
-    assert_eq!(node.cli("apply -f catalog.json").0, 0);
-    node.until("the flows exist", async || node.api.flows().await.is_ok_and(|flows| flows.len() == 3)).await;
-
-    node.restart_as(program()).await;
-    node.until("`catalog show` lists the affected flows", async || {
-        node.cli("catalog show c").1.contains("c.7 and 2 more")
-    })
-    .await;
-    assert_eq!(node.api.flows().await.unwrap().into_keys().collect::<Vec<_>>(), ["c.5", "c.6", "c.7"]);
-    assert_eq!(node.api.flow("c.5").await.unwrap()["spec"]["sink"]["sqlite"]["table"], "t_1");
 }
 
 #[tokio::test]

@@ -2,10 +2,12 @@
 
 use std::{
     fs,
+    path::Path,
     time::{Duration, SystemTime},
 };
 
 use serde_json::{Value, json};
+use tenure_fleet::fleet::Fleet;
 
 use crate::support::{
     cluster::{TIMEOUT, until},
@@ -181,21 +183,69 @@ async fn a_rollout_that_version_0_5_0_has_stopped_stays_stopped_and_can_be_rolle
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_keeps_the_flows_of_catalog_rows_that_version_0_2_0_parsed_incorrectly() {
-    let dir = extract("0.2.0", "documents.tar.gz");
-    let fleet = start_in(dir.path(), &[("TOKEN".to_owned(), "the-token-of-these-fixtures".to_owned())]).await;
+/// Starts a node on a catalog whose rows 0.2.0 read differently, and checks that its flows continue unchanged. One row
+/// now has another ID, one has another table, and one fails the catalog's `where`.
+async fn start_with_misread_rows(dir: &Path) -> Fleet {
+    let fleet = start_in(dir, &[("TOKEN".to_owned(), "the-token-of-these-fixtures".to_owned())]).await;
     for (line, expected) in [
         ("flow why deep", "at most 127 levels deep"),
-        ("catalog show c", "c.7 and 2 more"),
+        ("catalog show c", "c.7: held since the upgrade"),
         ("flow why c.7", "c.7 is running"),
     ] {
         let is_shown = async || succeeds(&fleet, line).contains(expected);
         until(&format!("`{line}` shows {expected:?}"), TIMEOUT, is_shown).await;
     }
+    // Three reads without its row would remove a flow.
+    for _ in 0..4 {
+        assert!(succeeds(&fleet, "catalog read c").contains("3 flows, 4 bad rows"));
+    }
+    wait_for_flows(&fleet, &["c.5", "c.6", "c.7", "deep"], "t_1").await;
+    fleet
+}
+
+/// Waits until exactly these flows exist, and `c.5` has this table.
+async fn wait_for_flows(fleet: &Fleet, ids: &[&str], table: &str) {
     let api = fleet.api(0);
-    assert_eq!(Vec::from_iter(api.flows().await.expect("the flows").into_keys()), ["c.5", "c.6", "c.7", "deep"]);
-    assert_eq!(api.flow("c.5").await.expect("the flow")["spec"]["sink"]["sqlite"]["table"], "t_1");
+    until(&format!("the flows are {ids:?}, and c.5 writes to {table}"), TIMEOUT, async || {
+        api.flows().await.is_ok_and(|flows| flows.keys().eq(ids))
+            && api.flow("c.5").await.is_ok_and(|flow| flow["spec"]["sink"]["sqlite"]["table"] == table)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_that_version_0_2_0_read_differently_are_held_until_they_match_their_flows() {
+    let dir = extract("0.2.0", "documents.tar.gz");
+    let fleet = start_with_misread_rows(dir.path()).await;
+    let write_rows = |ids: &[u8]| {
+        let rows = String::from_iter(ids.iter().map(|id| format!("- {{ id: {id}, name: 1, plan: 7 }}\n")));
+        fs::write(dir.path().join("rows.yaml"), rows).expect("the rows are written");
+    };
+    let generations = async || {
+        let api = fleet.api(0);
+        let generation = async |id| api.flow(id).await.expect("the flow")["generation"].take();
+        [generation("c.5").await, generation("c.6").await, generation("c.7").await]
+    };
+    let before = generations().await;
+    write_rows(&[5, 6, 7]);
+    assert_eq!(succeeds(&fleet, "catalog read c").trim(), "c read: 3 rows, 3 flows");
+    assert_eq!(generations().await, before);
+
+    // The check is not repeated.
+    write_rows(&[5, 6, 8]);
+    wait_for_flows(&fleet, &["c.5", "c.6", "c.8", "deep"], "t_1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn apply_with_force_releases_the_rows_that_version_0_2_0_read_differently() {
+    let dir = extract("0.2.0", "documents.tar.gz");
+    let fleet = start_with_misread_rows(dir.path()).await;
+    let (path, catalog) = (dir.path().join("c.json"), get(fleet.api(0), "/v1/catalogs/c").await);
+    fs::write(&path, catalog["spec"].to_string()).expect("the catalog is written");
+    let apply = format!("apply -f {}", path.display());
+    assert!(succeeds(&fleet, &apply).contains("4 bad rows"));
+    succeeds(&fleet, &format!("{apply} --force"));
+    wait_for_flows(&fleet, &["c.007", "c.5", "deep"], "t_01").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
