@@ -216,7 +216,7 @@ fn total(mut flows: Vec<FlowAvailabilityView>, period: Period) -> AvailabilityVi
         planned_ms: uptime.planned_ms,
         flows_not_recorded: flows.iter().filter(|flow| flow.not_recorded.is_some()).count(),
         missing: flows.iter().map(|flow| flow.missing).fold(0, u64::saturating_add),
-        unknown_gaps: flows.iter().map(FlowAvailabilityView::unknown_gaps).sum(),
+        unknown_gaps: flows.iter().map(|flow| flow.unknown_gaps).sum(),
         flows,
     }
 }

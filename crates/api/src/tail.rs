@@ -37,6 +37,7 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct TailQuery {
     /// With `true`, send all records as the upstream sent them, including those that are filtered out or repeated. The

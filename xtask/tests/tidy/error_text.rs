@@ -24,8 +24,6 @@ const METHODS: &[&str] = &[
 /// The functions that may inspect text, by file.
 const ALLOWED: &[(&str, &[&str])] = &[
     // The text is part of a format that earlier releases store, send or read.
-    ("cli/src/commands/failure.rs", &["is_legacy_unknown_parameter"]),
-    ("cli/src/commands/top/activity.rs", &["legacy_state"]),
     ("codec/src/stored_error.rs", &["parse_stored_error", "stored_form"]),
     ("flow-rules/src/gap/backfill.rs", &["stored_detail", "with_stored_progress"]),
     ("flow-rules/src/vitals.rs", &["parse_legacy_silence"]),

@@ -34,7 +34,7 @@ async function load() {
     const { catalogs } = await request("v1/catalogs");
     const name = wanted ?? catalogProblems()[0]?.catalog ?? catalogs[0]?.name;
     const line = catalogs.find((catalog) => catalog.name === name);
-    const [selected, past] = await Promise.all([line && request(catalogPath(name)), line?.version != null && loadHistory(name)]);
+    const [selected, past] = await Promise.all([line && request(catalogPath(name)), line && loadHistory(name)]);
     loaded = { catalogs, name, selected, past };
     if (["running", "rolling_back"].includes(selected?.rollout?.state) || selected?.awaits_read) scheduleRead(ROLLOUT_POLL_INTERVAL);
   } catch (error) {
@@ -67,7 +67,7 @@ function overview(catalogs, selected) {
     const link = catalogLink(catalog.name, element(`i.${problem ? catalogCondition(problem) : "running"}`), catalog.name);
     link.setAttribute("aria-current", catalog.name === selected);
     const numbers = [catalog.rows, catalog.flows, catalog.running, catalog.bad_rows, catalog.held_removals + catalog.held_changes];
-    return [link, catalog.version ?? "–", rolloutState(catalog), catalog.source, catalog.error ? element("span.bad", "failed") : lastRead(catalog), ...numbers.map(number)];
+    return [link, catalog.version, rolloutState(catalog), catalog.source, catalog.error ? element("span.bad", "failed") : lastRead(catalog), ...numbers.map(number)];
   };
   return table(["Catalog", "Version", "Rollout", "Source", "Last read", "Rows", "Flows", "Running", "Bad rows", "Held"], catalogs.map(row));
 }

@@ -118,11 +118,10 @@ fn a_gap_with_an_unknown_number_of_missing_records_is_not_reported_as_lossless()
     let running = summary(&subject(None).recorded(PERIOD, 0, gaps.clone()));
     let down = summary(&subject(Some(1_000)).recorded(PERIOD, 0, gaps));
     let suspended = summary(&subject(None).recorded(PERIOD, 0, vec![gap(Stopped, "suspended", 11_000, None)]));
-    let of_old_server = FlowAvailabilityView { unknown_gaps: None, ..running.clone() };
-    let flows = [running, down, suspended, of_old_server];
-    assert_eq!(flows.each_ref().map(|it| (it.missing, it.unknown_gaps())), [(43, 2), (43, 3), (0, 0), (43, 6)]);
+    let flows = [running, down, suspended];
+    assert_eq!(flows.each_ref().map(|it| (it.missing, it.unknown_gaps)), [(43, 2), (43, 3), (0, 0)]);
     let view = total(flows.into(), PERIOD);
-    assert_eq!((view.missing, view.unknown_gaps), (129, 11));
+    assert_eq!((view.missing, view.unknown_gaps), (86, 5));
 }
 
 /// A ledger in which every flow has the maximum number of gaps, of 1 ms each.

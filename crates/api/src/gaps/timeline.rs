@@ -48,7 +48,6 @@ pub(super) struct LiveOutage {
     pub(super) lasted_ms: u64,
     pub(super) position: Option<String>,
     /// Whether a backlog has records of the flow, and none were dropped recently.
-    #[serde(default)]
     pub(super) is_buffered: bool,
 }
 
@@ -259,7 +258,7 @@ pub(super) fn summary(view: &GapsView) -> FlowAvailabilityView {
         delayed_ms: view.delayed_ms,
         planned_ms: view.planned_ms,
         missing: view.missing(),
-        unknown_gaps: Some(view.unknown_gaps()),
+        unknown_gaps: view.unknown_gaps(),
         is_down: view.gaps.last().is_some_and(is_outage),
         is_partial: view.recorded_since_ms.is_some_and(|since| since > view.from_ms),
         is_truncated: view.is_truncated,

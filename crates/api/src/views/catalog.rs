@@ -69,9 +69,8 @@ pub struct CatalogLine {
     /// Why the newest failed wave has failed, such as `4 flows no longer fill the column price`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wave_failure: Option<String>,
-    /// The number of the catalog's current version. Servers before release 0.4.0 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub version: Option<u64>,
+    /// The number of the catalog's current version.
+    pub version: u64,
     /// True if a user has paused the changes to existing flows. Absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
@@ -191,9 +190,8 @@ pub struct PreviewView {
     /// The fields of the catalog's own document that would change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<FieldChangeView>,
-    /// What the catalog would do to flows. Servers before release 0.4.0 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub diff: Option<DiffView>,
+    /// What the catalog would do to flows.
+    pub diff: DiffView,
 }
 
 impl CatalogLine {
@@ -211,7 +209,7 @@ impl CatalogLine {
                 source: catalog.value.document.from.kind().to_owned(),
                 generation: catalog.modified.0,
                 removing: catalog.value.forget,
-                version: Some(catalog.value.version.number),
+                version: catalog.value.version.number,
                 paused: sync.is_some_and(|sync| sync.is_paused),
                 rollout: sync.and_then(|sync| RolloutView::of(sync, current)),
                 awaits_read: reported
@@ -314,7 +312,7 @@ impl PreviewView {
             notices: survey.notices,
             samples: samples.iter().map(|flow| serde_json::to_value(flow).unwrap_or_default()).collect(),
             changes: FieldChangeView::all(changes),
-            diff: Some(diff),
+            diff,
         }
     }
 }

@@ -26,7 +26,6 @@ pub struct ClusterView {
     /// The Raft group of the embedded store; null for other engines.
     pub raft: Option<RaftView>,
     /// The database that holds the store; null if the engine does not use one.
-    #[serde(default)]
     pub database: Option<DatabaseView>,
     /// The latest store revision that this node has seen.
     pub revision: u64,
@@ -39,19 +38,15 @@ pub struct ClusterView {
     pub complaints: Vec<String>,
     /// True if none of the problems should block a deployment. For example, a certificate that expires soon is a
     /// problem, but does not block one.
-    #[serde(default)]
     pub stable: bool,
     /// The problems of catalogs, most serious first. Like the states of flows, they do not affect `health`,
-    /// `complaints` or `stable`. Servers before release 0.3.0 leave this field out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub catalog_problems: Option<Vec<CatalogProblemView>>,
+    /// `complaints` or `stable`.
+    pub catalog_problems: Vec<CatalogProblemView>,
     /// The nodes that died within the last hour and have not returned, and any Raft voters that are missing.
-    #[serde(default)]
     pub dead_nodes: Vec<DeadNodeView>,
     /// The name of the node that produced this response.
     pub answered_by: String,
     /// True if the keys that seal secrets are stored unencrypted, because `TENURE_SECRET` is not set.
-    #[serde(default)]
     pub keys_in_clear: bool,
     /// The waiting and dropped records on all nodes that have a session. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -81,7 +76,6 @@ pub struct DatabaseView {
     /// The latency of the last request to the database, in microseconds.
     pub answers_in_us: u64,
     /// The last error from the database, for as long as requests keep failing.
-    #[serde(default)]
     pub error: Option<String>,
     /// The servers that write to the database.
     pub servers: Vec<String>,
@@ -181,7 +175,7 @@ impl ClusterView {
             health: health.to_owned(),
             complaints: problems,
             stable,
-            catalog_problems: Some(CatalogProblemView::all(&CatalogLine::all(snapshot, now))),
+            catalog_problems: CatalogProblemView::all(&CatalogLine::all(snapshot, now)),
             dead_nodes,
             backlog: BacklogView::sum(backlogs),
             answered_by: me.to_string(),

@@ -30,7 +30,6 @@ pub struct ContinuityView {
     /// The target of a requested move that has not begun yet.
     pub requested_node: Option<String>,
     /// True while the flow keeps running on its holder until the target of a move delivers every record.
-    #[serde(default)]
     pub waits_for_overlap: bool,
     /// Why the holder has recently cancelled a move; null if it has not.
     pub cancelled_move: Option<String>,

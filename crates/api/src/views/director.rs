@@ -19,7 +19,6 @@ pub struct DirectorView {
     /// The director's base URL.
     pub url: BaseUrl,
     /// Milliseconds since any process last had contact with this director.
-    #[serde(default)]
     pub heard_ms: u64,
 }
 
@@ -47,11 +46,9 @@ pub struct AdView {
     pub url: Option<BaseUrl>,
     /// The path prefixes that the service serves.
     pub serves: Vec<String>,
-    /// Whether the service is an origin or a cache. `None` if it serves no path, or if the director is of release 0.3.0
-    /// or earlier.
+    /// Whether the service is an origin or a cache. `None` if it serves no path.
     pub role: Option<ServiceRole>,
     /// Whether the service requires a token from its clients.
-    #[serde(default)]
     pub require_token: bool,
     /// The number of flows that the service holds.
     pub flows: usize,

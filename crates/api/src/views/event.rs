@@ -28,9 +28,8 @@ pub struct EventView {
     /// A human-readable description of the event.
     pub detail: String,
     /// The time at which this server observed the event, in Unix milliseconds. For display only.
-    #[serde(default)]
     pub at: u64,
-    /// The flow's new state, in a `flow.state` event. Servers before release 0.4.0 omit it.
+    /// The flow's new state, in a `flow.state` event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     /// The flow's condition after the event. The values are those of `condition` in the list of flows.
@@ -40,7 +39,7 @@ pub struct EventView {
     /// appeared, and in a `flow.data_cleared` event, the one that has cleared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<ReasonView>,
-    /// The labels that the flow has after the event, or had before its removal. Servers before release 0.4.0 omit them.
+    /// The labels that the flow has after the event, or had before its removal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// The reason why the flow was assigned to the node.

@@ -28,7 +28,6 @@ pub struct FlowPage {
     /// Pass this value as `cursor` to get the next page; null on the last page.
     pub next: Option<String>,
     /// Pass this value as `since` to get only the flows that change after this response.
-    #[serde(default)]
     pub mark: Option<String>,
     /// The IDs of the flows that were deleted or no longer match the filters. Present only if the response lists just
     /// the changes requested with `since`. If this field is absent, the response is a full list.
@@ -68,24 +67,18 @@ pub struct FlowLine {
     pub transfer: Option<String>,
     /// A classification for sorting and colouring: `needs_you` (needs attention), `retrying`, `notable` (running with a
     /// warning), `starting`, `stopping`, `stopped` or `running`.
-    #[serde(default)]
     pub condition: String,
     /// Milliseconds since the flow last ran normally. Retries, moves and restarts of nodes do not reset this time.
     /// Null if the flow is running.
-    #[serde(default)]
     pub down_for_ms: Option<u64>,
     /// Milliseconds for which the flow has had the failure or the warning in `reason`. Retries and moves do not reset
     /// this time, but another reason does. Null if the flow has no problem, or if the time is unknown.
-    #[serde(default)]
     pub reason_for_ms: Option<u64>,
     /// Milliseconds since the last record arrived, on any node; null if no record is known.
-    #[serde(default)]
     pub last_record_age_ms: Option<u64>,
     /// Records committed per second.
-    #[serde(default)]
     pub records_per_second: Option<f64>,
     /// Bytes received per second.
-    #[serde(default)]
     pub bytes_per_second: Option<f64>,
     /// The flow's waiting and dropped records on all nodes. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -134,7 +127,6 @@ pub struct ReasonView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
     /// True if the problem will not be resolved until an operator acts.
-    #[serde(default)]
     pub needs_person: bool,
 }
 
@@ -159,7 +151,6 @@ pub struct FlowView {
     #[serde(flatten)]
     pub line: FlowLine,
     /// All problems of the flow, at most one of each kind, the most serious first.
-    #[serde(default)]
     pub problems: Vec<FlowProblemView>,
     /// The flow document as applied, with its secrets hidden.
     #[schema(schema_with = super::schema::flow_ref)]
@@ -175,7 +166,6 @@ pub struct FlowView {
     /// The last error on the flow's current node, even if the flow has recovered since.
     pub last_error: Option<ReasonView>,
     /// The position stored in the sink, if the feed has positions and any of the flow's holders has reported one.
-    #[serde(default)]
     pub position: Option<String>,
     /// The number of messages that the flow's broker is known to have, and that are not committed yet. For MQTT, only
     /// the messages that the flow has received count. Present only while the flow is connected to a broker.
@@ -274,7 +264,6 @@ pub struct RatesView {
     pub repeated: u64,
     /// Records filtered out by the codec's `where`, and messages that matched a rule in `answers`, since the flow was
     /// assigned to this node.
-    #[serde(default)]
     pub unwanted: u64,
     /// Milliseconds since the last record arrived; null before the first record.
     pub last_record_age_ms: Option<u64>,

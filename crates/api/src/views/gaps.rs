@@ -32,7 +32,6 @@ pub struct GapsView {
     /// The part of `expected_ms` that was lost to failures.
     pub failed_ms: u64,
     /// The part of `failed_ms` during which the feed stayed connected, so that records were delayed.
-    #[serde(default)]
     pub delayed_ms: u64,
     /// The part of `expected_ms` that was lost to moves, updates and restarts.
     pub planned_ms: u64,
@@ -133,17 +132,14 @@ pub struct AvailabilityView {
     /// The part of `expected_ms` that was lost to failures.
     pub failed_ms: u64,
     /// The part of `failed_ms` during which the feed stayed connected, so that records were delayed.
-    #[serde(default)]
     pub delayed_ms: u64,
     /// The part of `expected_ms` that was lost to moves, updates and restarts.
     pub planned_ms: u64,
     /// The number of flows whose availability is unknown.
     pub flows_not_recorded: usize,
     /// The number of records that are known to be missing, summed over all flows.
-    #[serde(default)]
     pub missing: u64,
     /// The number of gaps that may have lost further records, summed over all flows.
-    #[serde(default)]
     pub unknown_gaps: usize,
     /// The flows: first those whose availability is unknown, then the others from the lowest availability upwards.
     pub flows: Vec<FlowAvailabilityView>,
@@ -155,7 +151,6 @@ pub struct FlowAvailabilityView {
     /// The flow's ID.
     pub flow: String,
     /// The flow's labels.
-    #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// The share of `expected_ms` during which the flow was reading its feed, from 0 to 1. Null if nothing is recorded,
     /// or if the flow was not meant to run at all.
@@ -167,15 +162,13 @@ pub struct FlowAvailabilityView {
     /// The part of `expected_ms` that was lost to failures.
     pub failed_ms: u64,
     /// The part of `failed_ms` during which the feed stayed connected, so that records were delayed.
-    #[serde(default)]
     pub delayed_ms: u64,
     /// The part of `expected_ms` that was lost to moves, updates and restarts.
     pub planned_ms: u64,
     /// The number of records that are known to be missing.
     pub missing: u64,
     /// The number of gaps that may have lost further records. It includes an ongoing outage.
-    #[serde(default)]
-    pub unknown_gaps: Option<usize>,
+    pub unknown_gaps: usize,
     /// Whether the flow has an ongoing gap although it should be running.
     pub is_down: bool,
     /// True if the flow's gaps are known for only a part of the period.
@@ -202,13 +195,5 @@ impl GapsView {
         let mut undecided = self.gaps.iter().rev().take_while(|gap| gap.records.is_none());
         let has_outage = undecided.any(|gap| gap.kind != GapKind::Stopped.as_str());
         self.gaps.iter().filter(is_uncounted).count() + usize::from(has_outage)
-    }
-}
-
-impl FlowAvailabilityView {
-    /// Returns the number of gaps that may have lost further records. A server of release 0.3.0 does not report that
-    /// number, so any of its gaps may have.
-    pub fn unknown_gaps(&self) -> usize {
-        self.unknown_gaps.unwrap_or(self.gaps)
     }
 }

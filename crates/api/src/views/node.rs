@@ -22,7 +22,6 @@ pub struct NodePage {
     /// The nodes, ordered by name.
     pub nodes: Vec<NodeView>,
     /// The nodes that died within the last hour and have not returned, and any Raft voters that are missing.
-    #[serde(default)]
     pub dead: Vec<DeadNodeView>,
 }
 
@@ -56,19 +55,15 @@ pub struct NodeView {
     /// The number of flows assigned to the node.
     pub flows: u64,
     /// The number of standbys on the node, for flows that other nodes hold.
-    #[serde(default)]
     pub standbys: u64,
     /// The number of the node's flows that are moving, and keep running until their next node has connected.
-    #[serde(default)]
     pub overlapping_moves: u64,
     /// The total weight of the node's flows and standbys, for comparison with `capacity`.
-    #[serde(default)]
     pub weight: u64,
     /// The number of the node's flows that are running.
     pub running: u64,
     /// The CPU time that the node used or waited for in the last few seconds, as a percentage of the CPU available to
     /// it; null if the node has not reported it.
-    #[serde(default)]
     pub busy_percent: Option<u64>,
     /// True if the node is the coordinator.
     pub coordinator: bool,
@@ -81,7 +76,6 @@ pub struct NodeView {
     /// `cordoned` or `draining` if an operator has cordoned or drained the node; otherwise null.
     pub cordon: Option<String>,
     /// Why the node is unfit, if it cannot run flows that other nodes can.
-    #[serde(default)]
     pub unfit: Option<String>,
     /// The node's labels.
     pub labels: BTreeMap<String, String>,
@@ -90,7 +84,6 @@ pub struct NodeView {
     /// The release of Tenure that the node runs.
     pub version: Option<String>,
     /// Which of the features `kafka`, `mqtt` and `nats` the node was built with.
-    #[serde(default)]
     pub features: Vec<String>,
     /// The node's waiting and dropped records, including those of flows that it no longer holds. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]

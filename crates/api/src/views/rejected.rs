@@ -87,7 +87,6 @@ pub struct RejectedView {
     pub count: Option<u64>,
     /// The part of the flow that rejected the record: `source`, `codec` or `table`. The value `cut_off` marks a record
     /// that a disconnect has cut off, and `loss` a notice of messages that a broker has lost.
-    /// Missing if the flow's node runs release 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stage: Option<String>,
     /// The record from which a row that the table rejected was made, if it was stored.

@@ -15,7 +15,6 @@ pub struct SeekView {
     pub previous: Option<String>,
     /// True if `previous` is the last position that the sink committed before the seek took effect. A seek back to it
     /// then stores no earlier record twice.
-    #[serde(default)]
     pub is_previous_exact: bool,
     /// How `position` compares with `previous`: `rewind`, `forward`, `same` or `unknown`.
     pub direction: String,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The response header that confirms a request for raw records. Release 0.3.0 ignores that request, and sends rows.
+/// The response header that confirms a request for raw records.
 pub const TAIL_RAW_HEADER: &str = "tenure-tail-raw";
 
 /// One line of a flow's live records. It has either `record` or `detail`.

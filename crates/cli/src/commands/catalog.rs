@@ -127,8 +127,7 @@ pub(super) struct Noted {
 
 impl Noted {
     async fn send(&self, client: &Client, verb: &str) -> Result<CatalogOutcomeView, Failure> {
-        let sent = self.note.attach(client).post(&["v1", "catalogs", &self.name, verb], None).await;
-        sent.map_err(|failure| failure.if_no_route_before("0.4.0", "pause a catalog"))
+        self.note.attach(client).post(&["v1", "catalogs", &self.name, verb], None).await
     }
 }
 
@@ -216,22 +215,19 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
                 note(&format!("catalog {}: {text}", found.document.catalog.as_str()));
             }
         }
-        let diff = checked.outcome.preview.as_ref().and_then(|preview| preview.diff.as_ref());
         let preview = checked.outcome.preview.as_ref().filter(|_| checked.is_ok());
         if preview.is_some_and(|it| it.rows > 0 && it.bad.len() >= it.rows) {
             error(&format!("every row of {} is bad; correct the template or the rows", checked.outcome.name));
             is_ok = false;
         }
-        is_ok &= checked.is_ok() && !diff.is_some_and(diff::has_unusable_table);
+        is_ok &= checked.is_ok() && !preview.is_some_and(|it| diff::has_unusable_table(&it.diff));
     }
     if is_ok { Ok(()) } else { Err(Failure::Reported(1)) }
 }
 
-/// Returns the query of a request that applies flows or a catalog. An option that is off is omitted, because earlier
-/// releases reject unknown parameters.
+/// Returns the query of a request that applies flows or a catalog.
 pub(super) fn apply_query(dry_run: bool, keep_positions: bool) -> Vec<(&'static str, String)> {
-    let options = [("dry_run", dry_run), ("keep_positions", keep_positions)];
-    options.into_iter().filter(|(_, is_on)| *is_on).map(|(name, _)| (name, "true".to_owned())).collect()
+    vec![("dry_run", dry_run.to_string()), ("keep_positions", keep_positions.to_string())]
 }
 
 /// Applies a catalog and, unless this is a dry run, waits until its rows have been read.
@@ -301,7 +297,7 @@ impl Applied {
     pub(super) fn print_diff(&self) -> Result<(), Failure> {
         let Some(preview) = &self.outcome.preview else { return Ok(()) };
         diff::print_settings(&preview.changes)?;
-        preview.diff.iter().try_for_each(diff::print)
+        diff::print(&preview.diff)
     }
 
     pub(super) fn print(&self, format: Format) -> Result<(), Failure> {

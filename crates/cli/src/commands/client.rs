@@ -168,7 +168,7 @@ impl Client {
         }
         let body = response.bytes().await.unwrap_or_default();
         Err(match serde_json::from_slice::<Problem>(&body) {
-            Ok(problem) => Failure::from(problem).if_unsupported_before("0.4.0", "note"),
+            Ok(problem) => Failure::from(problem),
             Err(_) => self.unexpected_status(status),
         })
     }

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
-use tenure_api::views::{
-    CatalogPage, CatalogProblemView, ClusterView, DiscardedView, MemberGoneView, NodePage, RekeyView,
-};
+use tenure_api::views::{ClusterView, DiscardedView, MemberGoneView, NodePage, RekeyView};
 
 use super::{backlog, backup, client::Client, failure::Failure, format::Format, show};
 
@@ -87,22 +85,8 @@ async fn rekey(client: &Client, force: bool) -> Result<(), Failure> {
     show::line(format!("re-encrypted {} with a new key", show::count(done.records, "record")))
 }
 
-/// Fetches the cluster's status, including the problems of its catalogs.
-pub(super) async fn fetch_status(client: &Client) -> Result<ClusterView, Failure> {
-    let mut cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
-    if cluster.catalog_problems.is_none() {
-        // A server of release 0.2.0 has catalogs but does not report their problems. Release 0.1.0 has no catalogs.
-        let catalogs = match client.get::<CatalogPage>(&["v1", "catalogs"], &[]).await {
-            Err(Failure::NotFound(_) | Failure::NoRoute(_)) => Vec::new(),
-            page => page?.catalogs,
-        };
-        cluster.catalog_problems = Some(CatalogProblemView::all(&catalogs));
-    }
-    Ok(cluster)
-}
-
 async fn status(client: &Client) -> Result<(), Failure> {
-    let cluster = fetch_status(client).await?;
+    let cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
     if client.format != Format::Table {
         return show::json(client.format, &cluster);
     }
@@ -149,7 +133,7 @@ async fn status(client: &Client) -> Result<(), Failure> {
             "encrypted, but the keys are in the store unprotected; set TENURE_SECRET to protect them".to_owned(),
         ));
     }
-    let catalogs = cluster.catalog_problems.iter().flatten().map(|problem| {
+    let catalogs = cluster.catalog_problems.iter().map(|problem| {
         ("warning", format!("{}: {}\n{}", problem.title, show::printable(&problem.detail), problem.remedy))
     });
     facts.splice(1..1, backlog::facts(cluster.backlog.as_ref()).into_iter().chain(catalogs));

@@ -60,14 +60,13 @@ impl Events {
         query.extend(self.node.clone().map(|node| ("node", node)));
         query.extend((!self.labels.is_empty()).then(|| ("label", self.labels.join(","))));
         query.extend(self.since.map(|since| ("since", since.to_string())));
-        let result = match self.since {
+        match self.since {
             Some(since) if !self.follow => print_past(client, query, since).await,
             _ => {
                 let lost = |why: &str| error(&format!("{why}; reconnecting"));
                 follow(client, &query, self.after.clone(), lost, |event| show(client.format, &event)).await
             }
-        };
-        result.map_err(|failure| failure.if_unsupported("since").if_unsupported_before("0.4.0", "label"))
+        }
     }
 }
 
@@ -145,8 +144,7 @@ fn show(format: Format, event: &EventView) -> Result<(), Failure> {
     if format != Format::Table {
         return show::json(Format::Ndjson, event);
     }
-    // A server of release 0.1.0 sends no times.
-    let time = show::or_dash((event.at > 0).then(|| utc(event.at)));
+    let time = utc(event.at);
     let revision = event.revision.map_or_else(String::new, |r| format!("r{r}"));
     let detail = show::with_flag(&event.detail, event.condition.as_deref().unwrap_or_default());
     let labels = if event.labels.is_empty() { String::new() } else { format!(" ({})", show::labels(&event.labels)) };

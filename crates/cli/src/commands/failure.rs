@@ -23,8 +23,6 @@ pub(super) enum Failure {
     Usage(String),
     /// The flow, node or other object does not exist (exit code 3).
     NotFound(String),
-    /// The server does not have the route, because it runs an older release (exit code 3).
-    NoRoute(String),
     /// The request conflicts with the cluster's current state (exit code 4).
     Conflict(String),
     /// The cluster is unreachable or does not accept writes (exit code 5).
@@ -45,39 +43,6 @@ impl Failure {
     /// Returns the failure for files that contain no flow documents.
     pub(super) fn no_document(files: &[String]) -> Failure {
         Failure::Failed(format!("no flow documents found in {}", files.join(", ")))
-    }
-
-    /// Explains the error of a server that does not know the query parameter behind `--option`, which release 0.3.0
-    /// added. Returns any other failure unchanged.
-    pub(super) fn if_unsupported(self, option: &str) -> Failure {
-        self.if_unsupported_before("0.3.0", option)
-    }
-
-    /// Like [`Failure::if_unsupported`], for a parameter that `release` added.
-    pub(super) fn if_unsupported_before(self, release: &str, option: &str) -> Failure {
-        match self {
-            Failure::Usage(why) if is_legacy_unknown_parameter(&why, option) => Failure::Usage(format!(
-                "the server is too old for --{option}; upgrade it to release {release} or later"
-            )),
-            other => other,
-        }
-    }
-
-    /// Explains the error of a server that lacks a route that release 0.3.0 added. `action` is what the route does.
-    /// Returns any other failure unchanged.
-    pub(super) fn if_no_route(self, action: &str) -> Failure {
-        self.if_no_route_before("0.3.0", action)
-    }
-
-    /// Like [`Failure::if_no_route`], for a route that `release` added.
-    pub(super) fn if_no_route_before(self, release: &str, action: &str) -> Failure {
-        match self {
-            Failure::NoRoute(_) => Failure::Conflict(format!(
-                "the server runs a release that cannot {action}\n  upgrade it to release {release} or later, or choose an \
-                 upgraded server with --server"
-            )),
-            other => other,
-        }
     }
 
     /// Prints the error and returns the exit code.
@@ -102,7 +67,6 @@ impl Failure {
                 Failure::Failed(m)
                 | Failure::Usage(m)
                 | Failure::NotFound(m)
-                | Failure::NoRoute(m)
                 | Failure::Conflict(m)
                 | Failure::Unavailable(m),
                 format,
@@ -123,7 +87,6 @@ impl Failure {
             Failure::Failed(m) => Failure::Failed(prefixed(m)),
             Failure::Usage(m) => Failure::Usage(prefixed(m)),
             Failure::NotFound(m) => Failure::NotFound(prefixed(m)),
-            Failure::NoRoute(m) => Failure::NoRoute(prefixed(m)),
             Failure::Conflict(m) => Failure::Conflict(prefixed(m)),
             Failure::Unavailable(m) => Failure::Unavailable(prefixed(m)),
             other @ (Failure::Documents(_) | Failure::BrokenPipe | Failure::Reported(_)) => other,
@@ -135,20 +98,12 @@ impl Failure {
             Failure::BrokenPipe => 0,
             Failure::Failed(_) | Failure::Documents(_) => 1,
             Failure::Usage(_) => 2,
-            Failure::NotFound(_) | Failure::NoRoute(_) => 3,
+            Failure::NotFound(_) => 3,
             Failure::Conflict(_) => 4,
             Failure::Unavailable(_) => 5,
             Failure::Reported(code) => *code,
         }
     }
-}
-
-/// Whether a server of an earlier release rejected a query because it does not know the parameter `name`. Those
-/// releases report this only as text. The phrase does not count inside a quoted value.
-fn is_legacy_unknown_parameter(why: &str, name: &str) -> bool {
-    let mut parts = why.split('`');
-    parts.next().is_some_and(|start| start.ends_with("unknown field ") && !start.contains('"'))
-        && parts.next() == Some(name)
 }
 
 /// Collects the failures of a command that continues after an error. Each failure is printed immediately, and the
@@ -242,7 +197,6 @@ impl From<Problem> for Failure {
             message.push_str(&format!("\n  {hint}"));
         }
         match (problem.status, problem.code.as_str()) {
-            (404, "path_not_found") => Failure::NoRoute(message),
             (404, _) => Failure::NotFound(message),
             (409 | 412, _) => Failure::Conflict(message),
             (_, "bad_name" | "bad_query") => Failure::Usage(message),
@@ -280,18 +234,5 @@ mod tests {
         ] {
             assert_eq!(Failure::from(Problem::new(status, name, "")).code(), code, "{name}");
         }
-    }
-
-    #[test]
-    fn a_missing_route_is_recognised_by_the_error_code_rather_than_the_message() {
-        let exit_code =
-            |code| Failure::from(Problem::new(StatusCode::NOT_FOUND, code, "(path_not_found)")).if_no_route("x").code();
-        assert_eq!(["path_not_found", "flow_not_found"].map(exit_code), [4, 3]);
-    }
-
-    #[test]
-    fn an_invalid_flow_id_error_is_not_mistaken_for_an_unknown_parameter_error() {
-        assert!(is_legacy_unknown_parameter("since: unknown field `since`, expected `after`", "since"));
-        assert!(!is_legacy_unknown_parameter(r#""unknown field `since`" is not a valid flow ID"#, "since"));
     }
 }

@@ -245,8 +245,6 @@ async fn send_command(client: &Client, verb: &str, id: &str, options: Option<&Va
             let force = options.map(|_| ("force", "true".to_owned()));
             client.delete(&["v1", "flows", id], force.as_slice()).await
         }
-        "acknowledge" => (client.post(&["v1", "flows", id, verb], options).await)
-            .map_err(|failure| failure.if_no_route_before("0.5.0", "acknowledge a loss")),
         _ => client.post(&["v1", "flows", id, verb], options).await,
     }
 }
@@ -283,7 +281,7 @@ struct Listed<'a> {
 }
 
 async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<(), Failure> {
-    let (revision, mut flows) = client.flows(filter).await.map_err(|failure| failure.if_unsupported("reason"))?;
+    let (revision, mut flows) = client.flows(filter).await?;
     // Hide terminated transfers unless a filter is given. The cluster keeps thousands of them so that control planes
     // can still query them.
     flows.retain(|flow| !filter.is_empty() || flow.transfer.is_none() || flow.state != StateView::Terminated);
@@ -375,11 +373,9 @@ fn other_data_problems(line: &FlowLine) -> impl Iterator<Item = &ReasonView> {
     line.data_problems.iter().filter(move |problem| line.reason.as_ref() != Some(*problem))
 }
 
-/// Returns the flow's problems, except for its reason. A server before release 0.5.0 does not send `problems`.
+/// Returns the flow's problems, except for its reason.
 fn other_problems(flow: &FlowView) -> impl Iterator<Item = &ReasonView> {
-    let older = flow.continuity.iter().flat_map(|it| &it.warning).chain(&flow.line.data_problems);
-    let all = flow.problems.iter().map(|it| &it.reason).chain(older.filter(|_| flow.problems.is_empty()));
-    all.filter(|problem| flow.line.reason.as_ref() != Some(*problem))
+    flow.problems.iter().map(|it| &it.reason).filter(|problem| flow.line.reason.as_ref() != Some(*problem))
 }
 
 fn kind<'a>(flow: &'a FlowView, reason: &'a ReasonView) -> &'a str {
@@ -513,7 +509,7 @@ mod tests {
             "leaving_to": null, "live": true }, "why": { "code": "holder_gone", "node": "n1", "detail": "holder n1 gone" },
             "past": [{ "epoch": 1, "node": "n1", "why": { "code": "new", "node": null, "detail": "new" } },
                      { "epoch": 2, "node": "n2", "why": { "code": "holder_gone", "node": "n1", "detail": "holder n1 gone" } }],
-            "rates": null, "last_error": null, "session": 9, "state_for_ms": 192_000 });
+            "rates": null, "last_error": null, "session": 9, "state_for_ms": 192_000, "condition": "running", "problems": [] });
         for (key, value) in value.as_object().unwrap() {
             flow[key] = value.clone();
         }
@@ -533,7 +529,7 @@ mod tests {
     fn the_why_command_shows_the_reason_and_remedy_for_a_flow_that_is_not_running() {
         let waiting = view(json!({ "state": "pending", "node": null, "holder": null, "past": [], "state_for_ms": null,
             "condition": "needs_you",
-            "reason": { "code": "no_node", "detail": "no node has zone=eu" } }));
+            "reason": { "code": "no_node", "detail": "no node has zone=eu", "needs_person": true } }));
         let text = explanation(&waiting);
         assert!(
             text.starts_with(
@@ -548,8 +544,9 @@ mod tests {
     fn the_why_command_shows_the_state_of_the_standby() {
         let flow = view(json!({
             "past": [], "why": null, "standby": { "node": "n3", "ready": false },
-            "reason": { "code": "quiet", "detail": "no record" },
-            "continuity": { "warning": { "code": "no_standby", "detail": "n3 fails" }, "delivery": "mirrored" },
+            "reason": { "code": "quiet", "detail": "no record", "needs_person": false },
+            "problems": [{ "kind": "no_standby", "code": "no_standby", "detail": "n3 fails", "needs_person": false }],
+            "continuity": { "waits_for_overlap": false, "delivery": "mirrored" },
         }));
         let text = explanation(&flow);
         assert_eq!(

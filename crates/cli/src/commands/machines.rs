@@ -69,7 +69,8 @@ mod tests {
     fn node(name: &str, role: &str, peer: &str) -> NodeView {
         let view = json!({
             "name": name, "role": role, "peer": peer, "flows": 0, "running": 0, "coordinator": false,
-            "raft_leader": false, "state": "live", "labels": { "name": name },
+            "raft_leader": false, "state": "live", "labels": { "name": name }, "standbys": 0, "overlapping_moves": 0,
+            "weight": 0, "features": [],
         });
         serde_json::from_value(view).unwrap()
     }

@@ -23,8 +23,7 @@ pub(super) struct Problem<'a> {
     age: Duration,
 }
 
-/// Returns the sort key of a flow's condition, worst first. Flows from a server that is too old to report a condition
-/// sort last.
+/// Returns the sort key of a flow's condition, worst first. An unknown condition sorts last.
 fn rank(flow: &FlowLine) -> usize {
     let known = FlowCondition::ALL.iter().position(|condition| condition.as_str() == flow.condition);
     known.unwrap_or(FlowCondition::ALL.len())
@@ -127,17 +126,17 @@ mod tests {
     use super::*;
 
     fn flow(state: &str, condition: &str) -> FlowLine {
-        let mut line = json!({
+        let line = json!({
             "id": "a", "desired": "run", "state": state, "reason": null, "node": null, "token": null, "generation": 1, "labels": {},
+            "condition": condition,
         });
-        if !condition.is_empty() {
-            line["condition"] = json!(condition);
-        }
         serde_json::from_value(line).unwrap()
     }
 
     fn with_problems(id: &str, customer: usize, condition: &str, reason: &str, data_problems: &[&str]) -> FlowLine {
-        let view = |code: &str| serde_json::from_value::<ReasonView>(json!({ "code": code, "detail": "x" })).unwrap();
+        let view = |code: &str| {
+            serde_json::from_value::<ReasonView>(json!({ "code": code, "detail": "x", "needs_person": false })).unwrap()
+        };
         FlowLine {
             id: id.to_owned(),
             labels: BTreeMap::from([("customer".to_owned(), customer.to_string())]),
@@ -189,6 +188,5 @@ mod tests {
             tally(&mixed),
             "1 needs attention, 2 waiting, 1 with a warning, 1 terminating, 1 running, 1 suspended"
         );
-        assert_eq!(tally(&[flow("running", ""), flow("waiting", "")]), "1 running, 1 waiting");
     }
 }

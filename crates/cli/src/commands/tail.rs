@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use reqwest::{Method, Response};
-use tenure_api::views::{TAIL_RAW_HEADER, TailLine};
+use tenure_api::views::TailLine;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -57,9 +57,7 @@ impl Tail {
         let query = Vec::from_iter(self.raw.then(|| ("raw", "true".to_owned())));
         let request = client.request(Method::POST, &["v1", "flows", &self.id, "tail"], &query);
         match timeout(SILENCE_TIMEOUT, client.send(request)).await {
-            Ok(Ok(response)) if self.raw && !response.headers().contains_key(TAIL_RAW_HEADER) => Err(too_old_for_raw()),
-            Ok(Err(Failure::NoRoute(_))) if self.raw => Err(too_old_for_raw()),
-            Ok(sent) => sent.map_err(|failure| failure.if_no_route("show live records")),
+            Ok(sent) => sent,
             Err(_) => Err(Failure::Unavailable(format!(
                 "the node did not respond within {SILENCE_TIMEOUT:?}\n  choose another node with --server"
             ))),
@@ -86,12 +84,6 @@ impl Tail {
         }
         Ok(false)
     }
-}
-
-fn too_old_for_raw() -> Failure {
-    let message = "the server runs a release that cannot show raw records\n  upgrade it to release 0.4.0 or later, or \
-        choose an upgraded server with --server";
-    Failure::Conflict(message.to_owned())
 }
 
 fn print_line(format: Format, line: &TailLine, is_raw: bool) -> Result<(), Failure> {

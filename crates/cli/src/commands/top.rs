@@ -19,7 +19,7 @@ use tenure_api::views::{ClusterView, FlowLine, FlowPage, NodePage};
 use terminal_size::{Height, Width};
 
 use self::{activity::Activity, painter::Painter, screen::Screen};
-use super::{client::Client, cluster::fetch_status, events, failure::Failure, show};
+use super::{client::Client, events, failure::Failure, show};
 
 /// The width and height to assume if the terminal does not report its size.
 const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
@@ -126,7 +126,7 @@ async fn fetch_screen(
 ) -> Result<Vec<String>, Failure> {
     seen.read(client).await?;
     let nodes: NodePage = client.get(&["v1", "nodes"], &[]).await?;
-    let cluster = fetch_status(client).await?;
+    let cluster = client.get(&["v1", "cluster"], &[]).await?;
     let activity = activity.lock();
     Ok(Screen { flows: &seen.flows, nodes: &nodes, cluster: &cluster, activity: &activity }.lines(width, height))
 }

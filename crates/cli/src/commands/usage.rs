@@ -45,8 +45,7 @@ impl Usage {
         let labels = Some(self.labels.join(",")).filter(|labels| !labels.is_empty());
         let query = [("label", &labels), ("since", &self.since), ("from", &self.from), ("to", &self.to)];
         let query = Vec::from_iter(query.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))));
-        let read = client.get(&["v1", "usage"], &query).await;
-        let usage: UsageView = read.map_err(|failure| failure.if_no_route_before("0.5.0", "show usage"))?;
+        let usage: UsageView = client.get(&["v1", "usage"], &query).await?;
         match client.format {
             Format::Table => self.print(&usage)?,
             format => show::json(format, &usage)?,

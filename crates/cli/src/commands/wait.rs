@@ -64,8 +64,7 @@ impl Wait {
     /// Checks the cluster once. The inner error describes what is not ready yet.
     async fn poll(&self, client: &Client) -> Result<Result<ReadyCluster, String>, Failure> {
         let cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
-        // Also accept a `health` of `ok`, because servers of release 0.2.0 do not report `stable`.
-        if !cluster.stable && cluster.health != "ok" {
+        if !cluster.stable {
             return Ok(Err(cluster.complaints.join("; ")));
         }
         let page: NodePage = client.get(&["v1", "nodes"], &[]).await?;

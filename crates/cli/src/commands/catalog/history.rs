@@ -19,9 +19,8 @@ pub(in crate::commands) struct History {
 
 impl History {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let read = client.get(&["v1", "catalogs", &self.name, "history"], &[("limit", self.limit.to_string())]).await;
         let history: CatalogHistoryView =
-            read.map_err(|it| it.if_no_route_before("0.4.0", "show a catalog's history"))?;
+            client.get(&["v1", "catalogs", &self.name, "history"], &[("limit", self.limit.to_string())]).await?;
         if client.format != Format::Table {
             return show::list(client.format, &history, &history.entries);
         }

@@ -39,8 +39,8 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         ("last read", read(line)),
         ("rows", summary(line)),
         ("running", line.running.to_string()),
+        ("version", line.version.to_string()),
     ];
-    facts.extend(line.version.map(|version| ("version", version.to_string())));
     facts.extend(line.rollout.as_ref().map(|it| ("rollout", rollout(it))));
     facts.extend(line.paused.then(|| ("paused", format!("to continue: tenure catalog resume {}", line.name))));
     facts.extend(view.pending_wave.iter().map(|wave| {

@@ -73,12 +73,7 @@ impl Prune {
         spinner.enable_steady_tick(SPINNER_INTERVAL);
         let result = client.post(&["v1", "catalogs", &self.name, "prune"], Some(body)).await;
         spinner.finish_and_clear();
-        result.map_err(|failure| match failure {
-            Failure::NoRoute(_) => Failure::failed(
-                "the server is too old for `tenure catalog prune`; upgrade it to release 0.3.0 or later",
-            ),
-            other => other,
-        })
+        result
     }
 
     /// Prints the result, and waits until the flows have stopped and have been deleted.

@@ -80,7 +80,7 @@ impl Rollback {
             return show::json(client.format, &RolledBack { view, status });
         }
         let Some(status) = status else { return Ok(()) };
-        show::line(format!("{name} has version {}: {}", show::or_dash(status.version), output::summary(&status)))?;
+        show::line(format!("{name} has version {}: {}", status.version, output::summary(&status)))?;
         if status.paused {
             note(&format!("{name} is still paused; run `tenure catalog resume {name}` to change its flows"));
         }
@@ -105,13 +105,9 @@ impl Rollback {
     }
 
     async fn send(&self, client: &Client, dry_run: bool) -> Result<RollbackView, Failure> {
-        let mut body = json!({ "to": self.to, "keep_positions": self.keep_positions, "dry_run": dry_run });
-        // A server of release 0.4.0 rejects a request that has this field.
-        if self.rewind {
-            body["rewind"] = json!(true);
-        }
-        let sent = client.post(&["v1", "catalogs", &self.name, "rollback"], Some(&body)).await;
-        sent.map_err(|failure| failure.if_no_route_before("0.4.0", "roll a catalog back"))
+        let body =
+            json!({ "to": self.to, "keep_positions": self.keep_positions, "rewind": self.rewind, "dry_run": dry_run });
+        client.post(&["v1", "catalogs", &self.name, "rollback"], Some(&body)).await
     }
 }
 

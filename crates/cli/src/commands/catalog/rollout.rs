@@ -50,7 +50,7 @@ impl RolloutOptions {
         let (name, spinner, began) = (applied.outcome.name.clone(), ProgressBar::new_spinner(), Instant::now());
         let is_edit = applied.outcome.outcome != "unchanged";
         let (mut may_recover, patience) = (true, if is_edit { RECOVERY_TIMEOUT } else { APPROVAL_TIMEOUT });
-        let (mut readable_at, version) = (began, applied.status.as_ref().and_then(|line| line.version));
+        let (mut readable_at, version) = (began, applied.status.as_ref().map(|line| line.version));
         let waited = loop {
             let view: CatalogView = match client.get(&["v1", "catalogs", &name], &[]).await {
                 Ok(view) => view,
@@ -61,7 +61,7 @@ impl RolloutOptions {
                 Err(failure) => break Err(failure),
             };
             applied.status = Some(view.line.clone());
-            if view.line.version != version {
+            if Some(view.line.version) != version {
                 break Err(stopped(&name, "a rollback or another edit has replaced this version"));
             }
             let Some(rollout) = &view.line.rollout else {

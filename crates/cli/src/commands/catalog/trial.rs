@@ -39,8 +39,7 @@ impl RowTrial {
         let row =
             self.read().map_err(|why| Failure::failed(format!("cannot read the row from {}: {why}", self.row)))?;
         let body = json!({ "row": row, "records": self.records, "timeout": self.timeout, "force": self.force });
-        let sent = client.post(&["v1", "catalogs", &self.name, "try"], Some(&body)).await;
-        let view: RowTrialView = sent.map_err(|failure| failure.if_no_route_before("0.5.0", "try a row"))?;
+        let view: RowTrialView = client.post(&["v1", "catalogs", &self.name, "try"], Some(&body)).await?;
         match client.format {
             Format::Table => view.flows.iter().try_for_each(print)?,
             format => show::json(format, &view)?,

@@ -90,7 +90,7 @@ async fn consult(client: &Client, id: &str, spec: &Spec, caveat: &mut Option<Cav
             *caveat = reported(&view).map(Caveat::Reported).or(caveat.take());
             Ok(())
         }
-        Ok(_) | Err(Failure::NotFound(_) | Failure::NoRoute(_)) => Ok(()),
+        Ok(_) | Err(Failure::NotFound(_)) => Ok(()),
         Err(failure) => Err(failure),
     }
 }

@@ -42,8 +42,7 @@ pub(in crate::commands) struct Backfill {
 impl Backfill {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let (id, range) = (&self.id, json!({ "from": self.from, "to": self.to }));
-        let accepted = client.post::<BackfillRequestView>(&["v1", "flows", id, "backfill"], Some(&range)).await;
-        let accepted = accepted.map_err(|failure| failure.if_no_route("fill a range"))?;
+        let accepted = client.post::<BackfillRequestView>(&["v1", "flows", id, "backfill"], Some(&range)).await?;
         if self.no_wait {
             return match client.format {
                 Format::Table => {

@@ -116,9 +116,7 @@ impl Selection {
         // The hold changes first, so that the list has every flow that was created before that change.
         let (concerns_hold, other_holds) = self.change_hold(client, action, &selector).await?;
         let (_, flows) = client.flows(&[("label", labels.clone())]).await?;
-        // Check the labels here too. If a key is given twice, a server of release 0.2.0 uses only its last value.
-        let matching = flows.into_iter().filter(|flow| selector.matches(&flow.labels));
-        let selected: Vec<Selected> = matching.map(|flow| action.select(flow, &other_holds)).collect();
+        let selected: Vec<Selected> = flows.into_iter().map(|flow| action.select(flow, &other_holds)).collect();
         if selected.is_empty() && concerns_hold && !self.dry_run {
             note(&format!("no flow has {labels} at present"));
             return Ok(());

@@ -43,11 +43,10 @@ pub(in crate::commands) struct History {
 
 impl History {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let shown = match &self.id {
+        match &self.id {
             Some(id) => self.show_gaps(client, id).await,
             None => self.show_availability(client).await,
-        };
-        shown.map_err(|failure| failure.if_no_route("show gaps"))
+        }
     }
 
     async fn show_gaps(&self, client: &Client, id: &str) -> Result<(), Failure> {
@@ -202,7 +201,7 @@ fn worst_first(flows: &[FlowAvailabilityView]) -> Vec<&FlowAvailabilityView> {
     let mut sorted = Vec::from_iter(flows);
     sorted.sort_by_key(|flow| {
         let is_unread = flow.not_recorded.is_some();
-        Reverse((flow.missing, !is_unread && flow.unknown_gaps() > 0, is_unread))
+        Reverse((flow.missing, !is_unread && flow.unknown_gaps > 0, is_unread))
     });
     sorted
 }
@@ -223,7 +222,7 @@ fn flow_row(flow: &FlowAvailabilityView) -> [String; 8] {
 }
 
 fn missing_cell(flow: &FlowAvailabilityView) -> String {
-    match (flow.missing, flow.unknown_gaps()) {
+    match (flow.missing, flow.unknown_gaps) {
         (missing, 0) => missing.to_string(),
         (0, gaps) => show::count(gaps, "unknown gap"),
         (missing, gaps) => format!("{missing} + {}", show::count(gaps, "unknown gap")),
@@ -252,7 +251,7 @@ fn availability_summary(view: &AvailabilityView, subject: &str, since: Span) -> 
         None => format!("{subject}: no flow was meant to run in the last {since}"),
     }];
     let missing = view.flows.iter().map(|flow| flow.missing).fold(0, u64::saturating_add);
-    lines.extend(loss_summary(missing, view.flows.iter().map(FlowAvailabilityView::unknown_gaps).sum()));
+    lines.extend(loss_summary(missing, view.unknown_gaps));
     let partial = view.flows.iter().filter(|flow| flow.is_partial).count();
     if partial > 0 {
         let flows = show::count(partial, "flow");
@@ -345,7 +344,7 @@ mod tests {
         let flow = json!({
             "flow": id, "labels": { "customer": "acme" }, "availability": 0.5, "gaps": 3, "expected_ms": 0,
             "failed_ms": 0, "planned_ms": 0, "missing": missing, "unknown_gaps": unknown_gaps, "is_down": false,
-            "is_partial": false, "is_truncated": false, "not_recorded": not_recorded,
+            "delayed_ms": 0, "is_partial": false, "is_truncated": false, "not_recorded": not_recorded,
         });
         serde_json::from_value(flow).unwrap()
     }

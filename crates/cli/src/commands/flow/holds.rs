@@ -13,7 +13,7 @@ use crate::commands::{
 
 /// `tenure flow holds`.
 pub(super) async fn list(client: &Client) -> Result<(), Failure> {
-    let page: HoldPage = client.get(&["v1", "holds"], &[]).await.map_err(too_old)?;
+    let page: HoldPage = client.get(&["v1", "holds"], &[]).await?;
     if client.format != Format::Table {
         return show::list(client.format, &page, &page.holds);
     }
@@ -33,12 +33,9 @@ pub(super) async fn list(client: &Client) -> Result<(), Failure> {
     show::print(&table)
 }
 
-/// Returns the holds. A server of release 0.3.0 or earlier has none.
+/// Returns the holds.
 pub(super) async fn fetch(client: &Client) -> Result<Vec<HoldView>, Failure> {
-    match client.get::<HoldPage>(&["v1", "holds"], &[]).await {
-        Err(Failure::NoRoute(_)) => Ok(Vec::new()),
-        read => read.map(|page| page.holds),
-    }
+    Ok(client.get::<HoldPage>(&["v1", "holds"], &[]).await?.holds)
 }
 
 /// Mentions the newly applied flows that a hold keeps from running.
@@ -63,13 +60,9 @@ pub(super) async fn release(client: &Client, labels: &str) -> Result<(), Failure
 
 async fn change(client: &Client, method: Method, labels: &str, effect: &str) -> Result<(), Failure> {
     let request = client.request(method, &["v1", "holds"], &[("label", labels.to_owned())]);
-    let outcome: HoldOutcomeView = client.read(request).await.map_err(too_old)?;
+    let outcome: HoldOutcomeView = client.read(request).await?;
     match client.format {
         Format::Table => show::line(format!("hold {}: new flows with {labels} {effect}", outcome.outcome)),
         Format::Json | Format::Ndjson => show::json(Format::Ndjson, &outcome),
     }
-}
-
-fn too_old(failure: Failure) -> Failure {
-    failure.if_no_route_before("0.4.0", "keep holds")
 }

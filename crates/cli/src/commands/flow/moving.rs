@@ -98,7 +98,10 @@ mod tests {
 
     use super::{super::tests::view, *};
 
-    fn outcome_of(changes: Value) -> Option<Result<(), String>> {
+    fn outcome_of(mut changes: Value) -> Option<Result<(), String>> {
+        if let Some(continuity) = changes.get_mut("continuity") {
+            continuity["waits_for_overlap"] = json!(false);
+        }
         outcome(&view(changes), "n3", 5)
     }
 

@@ -52,24 +52,13 @@ impl Rejections {
         }
         let client = &self.note.attach(client);
         let Some(id) = &self.id else { return self.run_for_flows(client).await };
-        let done = if self.replay { replay::run(client, id, &self.confirm).await } else { self.list(client, id).await };
-        done.map_err(|failure| failure.if_no_route("read rejected records"))
+        if self.replay { replay::run(client, id, &self.confirm).await } else { self.list(client, id).await }
     }
 
     async fn run_for_flows(&self, client: &Client) -> Result<(), Failure> {
         let labels = self.labels.join(",");
         let query = Vec::from_iter((!labels.is_empty()).then(|| ("label", labels.clone())));
-        let view: RejectedFlowsView =
-            client.get(&["v1", "rejected"], &query).await.map_err(|failure| {
-                match failure {
-            Failure::NoRoute(_) => Failure::Conflict(
-                "the server runs a release that cannot list the flows with rejected records\n  upgrade it to release \
-                 0.4.0 or later, or give the ID of a flow"
-                    .to_owned(),
-            ),
-            other => other,
-        }
-            })?;
+        let view: RejectedFlowsView = client.get(&["v1", "rejected"], &query).await?;
         if view.flows_selected == 0 && !labels.is_empty() {
             return Err(Failure::NotFound(format!(
                 "no flow matches {labels}; `tenure flow ls --wide` shows the labels of all flows"

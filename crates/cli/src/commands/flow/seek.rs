@@ -62,13 +62,8 @@ impl Seek {
     }
 
     async fn send(&self, client: &Client, dry_run: bool) -> Result<SeekView, Failure> {
-        let mut body = json!({ "position": self.position, "dry_run": dry_run });
-        // A server of release 0.3.0 rejects a request that has this field.
-        if self.force {
-            body["force"] = json!(true);
-        }
-        let sent = client.post(&["v1", "flows", &self.id, "seek"], Some(&body)).await;
-        sent.map_err(|failure| failure.if_no_route("change a flow's position"))
+        let body = json!({ "position": self.position, "force": self.force, "dry_run": dry_run });
+        client.post(&["v1", "flows", &self.id, "seek"], Some(&body)).await
     }
 }
 

@@ -51,13 +51,12 @@ impl Compare {
         }
         with_client(options, async |client| {
             let plan: PlanView = client.get(&["v1", "plan"], &[("compare", "hashing".into())]).await?;
-            let instead = |why| Failure::failed(format!("{why}; use `-f FILE --nodes N` to compare without a cluster"));
             match plan.comparison {
-                None => Err(instead("the server's release does not support comparisons")),
-                Some(it) if it.flows == 0 || it.nodes.is_empty() => {
-                    Err(instead("the cluster has no flows, or no nodes that run flows"))
-                }
-                Some(comparison) => self.show(options.output, &comparison),
+                Some(it) if it.flows > 0 && !it.nodes.is_empty() => self.show(options.output, &it),
+                Some(_) | None => Err(Failure::failed(
+                    "the cluster has no flows, or no nodes that run flows; use `-f FILE --nodes N` to compare without a \
+                     cluster",
+                )),
             }
         })
     }

@@ -67,8 +67,7 @@ fn describe(event: &EventView) -> Option<(String, String)> {
             ("starting" | "stopping" | "stopped", _) => None,
             (condition, reason) => {
                 let cause = reason.as_ref().map(|reason| reason.title.clone().unwrap_or_else(|| reason.code.clone()));
-                let state = event.state.as_deref().unwrap_or_else(|| legacy_state(&event.detail));
-                Some((show::with_flag(state, condition), cause.unwrap_or_default()))
+                Some((show::with_flag(event.state.as_deref()?, condition), cause.unwrap_or_default()))
             }
         },
         "flow.created" | "flow.removed" | "flow.updated" | "flow.restarted" | "flow.suspended" | "flow.terminated" => {
@@ -82,12 +81,6 @@ fn describe(event: &EventView) -> Option<(String, String)> {
         kind if kind.starts_with("node.") => Some((verb.to_owned(), event.detail.clone())),
         _ => None,
     }
-}
-
-/// Returns the state in a `flow.state` event of a server before release 0.4.0, whose detail is `STATE` or
-/// `STATE: REASON`.
-fn legacy_state(detail: &str) -> &str {
-    detail.split_once(':').map_or(detail, |(state, _)| state)
 }
 
 #[cfg(test)]
@@ -120,13 +113,13 @@ mod tests {
         activity.record(&event("flow.state", Some("a"), 0, json!({ "condition": "starting" })));
         assert_eq!(activity.lines(0).count(), 0);
 
-        for (flow, condition, detail) in [
-            ("a", "retrying", "waiting: source_closed: x"),
-            ("b", "needs_you", "waiting: secret_missing: x"),
-            ("c", "notable", "running: quiet: x"),
+        for (flow, condition, state) in [
+            ("a", "retrying", "waiting"),
+            ("b", "needs_you", "waiting"),
+            ("c", "notable", "running"),
             ("d", "running", "running"),
         ] {
-            activity.record(&event("flow.state", Some(flow), 0, json!({ "condition": condition, "detail": detail })));
+            activity.record(&event("flow.state", Some(flow), 0, json!({ "condition": condition, "state": state })));
         }
         let lines: Vec<String> = activity.lines(0).map(|line| line.replace("    0ms ago  ", "")).collect();
         assert_eq!(lines, ["d running", "c running [warning]", "b waiting [needs attention]", "a waiting"]);

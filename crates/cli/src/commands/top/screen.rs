@@ -55,7 +55,7 @@ impl Screen<'_> {
     fn head(&self) -> Vec<Line> {
         let flows = self.flows.values();
         let down = flows.clone().filter(|flow| matches!(flow.condition.as_str(), "needs_you" | "retrying")).count();
-        let catalogs = self.catalog_problems();
+        let catalogs = &self.cluster.catalog_problems;
         let tone = match (down, self.cluster.quorum, catalogs.len()) {
             (0, true, 0) => Tone::Good,
             (0, true, _) => Tone::Warning,
@@ -78,10 +78,6 @@ impl Screen<'_> {
         [(tone, summary), (Tone::Dim, facts)].into_iter().chain(complaints).collect()
     }
 
-    fn catalog_problems(&self) -> &[CatalogProblemView] {
-        self.cluster.catalog_problems.as_deref().unwrap_or_default()
-    }
-
     fn problems(&self) -> Vec<Line> {
         let problem_lines = |problem: &Problem<'_>| {
             let tone = if problem.condition == "notable" { Tone::Warning } else { Tone::Bad };
@@ -95,7 +91,7 @@ impl Screen<'_> {
             ]
         };
         let mut all: Vec<Line> = problems(self.flows.values()).iter().flat_map(problem_lines).collect();
-        all.extend(self.catalog_problems().iter().flat_map(catalog_lines));
+        all.extend(self.cluster.catalog_problems.iter().flat_map(catalog_lines));
         let gap = (!all.is_empty()).then(|| (Tone::Plain, String::new()));
         gap.into_iter().chain(all).collect()
     }
@@ -206,11 +202,13 @@ mod tests {
         let node = json!({
             "name": "n1", "api": null, "peer": null, "role": "all", "session": 1, "flows": 3, "running": 1, "weight": 3,
             "coordinator": true, "raft_leader": true, "state": "live", "cordon": null, "labels": {}, "capacity": 6, "version": null,
+            "standbys": 0, "overlapping_moves": 0, "features": [],
         });
         let nodes = json!({ "revision": 1, "nodes": [node], "dead": [{ "name": "n2", "for_ms": 5, "labels": {} }] });
         let cluster = json!({
             "engine": "embedded", "cluster_id": "c", "lineage": 1, "coordinator": "n1", "raft": null, "revision": 1, "quorum": true,
-            "health": "degraded", "complaints": ["voter n2 is gone"], "answered_by": "n1",
+            "health": "degraded", "complaints": ["voter n2 is gone"], "answered_by": "n1", "stable": false,
+            "catalog_problems": [], "dead_nodes": [], "keys_in_clear": false,
         });
         let (nodes, cluster) = (serde_json::from_value(nodes).unwrap(), serde_json::from_value(cluster).unwrap());
         let screen = Screen { flows: &flows.into(), nodes: &nodes, cluster: &cluster, activity: &Activity::default() };

@@ -28,7 +28,7 @@ pub(super) async fn flows(client: &Client, catalog: &CatalogDocument) -> Result<
         Failure::Unavailable(why) => Failure::Unavailable(format!(
             "cannot fetch the flows of the catalog {name} from the cluster: {why}; {WITHOUT_DOCUMENTS}"
         )),
-        Failure::NotFound(_) | Failure::NoRoute(_) => Failure::NotFound(format!(
+        Failure::NotFound(_) => Failure::NotFound(format!(
             "the cluster has no catalog named {name}; apply the catalog first, or check --server; {WITHOUT_DOCUMENTS}"
         )),
         other => other,
