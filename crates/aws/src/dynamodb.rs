@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use aws_credential_types::Credentials;
 use reqwest::Client;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    credentials::Credentials,
     endpoint::Endpoint,
     environment::Misconfigured,
     provider::Provider,
-    rejection::{AwsRejection, AwsRejectionKind, root_cause},
+    rejection::{AwsRejection, AwsRejectionKind, redact, root_cause, secrets},
 };
 
 const JSON: &str = "application/x-amz-json-1.0";
@@ -53,7 +53,7 @@ impl DynamoDb {
     /// Fails if no region is configured or a setting is invalid.
     pub fn new(provider: Provider, region: Option<&str>, url: Option<&str>) -> Result<DynamoDb, Misconfigured> {
         let endpoint = Endpoint::new(&provider.environment, "dynamodb", region, url)?;
-        let http = provider.clients.clone()?.services;
+        let http = provider.http.clone()?;
         Ok(DynamoDb { provider: provider.or_region(&endpoint.region), endpoint, http })
     }
 
@@ -110,6 +110,7 @@ impl DynamoDb {
         let target = format!("DynamoDB_20120810.{operation}");
         let headers = [("content-type", JSON), ("x-amz-target", &target)];
         let request = self.endpoint.post(&self.http, &headers, body, credentials);
+        let request = request.map_err(|error| Error::NotSent(error.to_string()))?;
         let request = request.timeout(deadline.saturating_duration_since(Instant::now()));
         let failed = |error: &reqwest::Error, maybe_sent: bool| {
             let why = format!("{}: {}", self.host(), root_cause(error));
@@ -134,7 +135,7 @@ impl DynamoDb {
             return Ok(value);
         }
         let mut rejection = AwsRejection::read(&value).ok_or_else(unexpected)?;
-        rejection.message = credentials.redact(&rejection.message);
+        rejection.message = redact(&rejection.message, secrets(credentials));
         // A server error (5xx) may have occurred after the request took effect, so only a 4xx is a definite rejection.
         let is_known = status.is_client_error();
         Err(if is_known {

@@ -2,12 +2,13 @@
 
 use std::time::SystemTime;
 
+use aws_credential_types::Credentials;
+use aws_sigv4::http_request::SigningSettings;
 use reqwest::{Client, RequestBuilder, Url};
 
 use crate::{
-    credentials::Credentials,
     environment::{Environment, Misconfigured},
-    signature::{Request, Scope, sign},
+    signature::{NotSigned, Request, Scope, sign},
 };
 
 /// For each AWS partition: the prefix of its region names, its domain and its dual-stack domain. The last entry matches
@@ -52,11 +53,6 @@ impl Endpoint {
         Ok(Endpoint { service, region, url, host })
     }
 
-    /// Returns the scope of a request that is signed now.
-    pub(crate) fn scope(&self) -> Scope<'_> {
-        Scope { time: SystemTime::now(), region: &self.region, service: self.service }
-    }
-
     /// Builds a signed POST request.
     pub(crate) fn post(
         &self,
@@ -64,13 +60,13 @@ impl Endpoint {
         headers: &[(&str, &str)],
         body: String,
         credentials: &Credentials,
-    ) -> RequestBuilder {
+    ) -> Result<RequestBuilder, NotSigned> {
         let signed = [headers, &[("host", &self.host)]].concat();
-        let request =
-            Request { method: "POST", path: self.url.path(), query: "", headers: &signed, body: body.as_bytes() };
-        let added = sign(&request, &self.scope(), credentials);
-        let all = headers.iter().copied().chain(added.iter().map(|(name, value)| (*name, value.as_str())));
-        all.fold(http.post(self.url.clone()), |request, (name, value)| request.header(name, value)).body(body)
+        let request = Request { method: "POST", url: self.url.as_str(), headers: &signed, body: body.as_bytes() };
+        let scope = Scope { time: SystemTime::now(), region: &self.region, service: self.service };
+        let added = sign(&request, &scope, SigningSettings::default(), credentials)?;
+        let all = headers.iter().copied().chain(added.headers());
+        Ok(all.fold(http.post(self.url.clone()), |request, (name, value)| request.header(name, value)).body(body))
     }
 }
 

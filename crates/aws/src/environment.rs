@@ -1,30 +1,28 @@
-//! The AWS settings of a process: its environment variables and the addresses of the local metadata services.
+//! The AWS settings of a process: its environment variables, and the profile that they select.
 
-pub(crate) mod profile;
+use std::{collections::HashMap, fmt, fs, io::ErrorKind, iter::successors, sync::Arc};
 
-use std::{fmt, sync::Arc};
+use aws_config::profile::ProfileSet;
+use aws_types::os_shim_internal::{Env, Fs};
+use futures_util::FutureExt as _;
 
-use self::profile::Profile;
+/// Variables that are useless without another one.
+const PAIRED_VARIABLES: [(&str, &str); 3] = [
+    ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
+    ("AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID"),
+    ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
+];
 
-type Lookup = dyn Fn(&str) -> Option<String> + Send + Sync;
+/// Number of `source_profile` references that are checked. The library reports a loop.
+const MAX_PROFILE_CHAIN: usize = 16;
 
-/// The source of all AWS settings: environment variables and the addresses of the metadata services.
+/// The source of all AWS settings.
 #[derive(Clone)]
 pub struct Environment {
-    lookup: Arc<Lookup>,
-    pub(crate) hosts: Hosts,
+    variables: Arc<HashMap<String, String>>,
     /// The AWS region of the table or database being accessed. It is used only if no region is set in the environment
     /// variables or the profile.
     pub(crate) fallback_region: Option<String>,
-}
-
-/// Base URLs of the metadata services that supply credentials to programs running on AWS.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Hosts {
-    /// The base URL that `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI` is relative to.
-    pub container: String,
-    /// Base URL of the instance metadata service, unless `AWS_EC2_METADATA_SERVICE_ENDPOINT` overrides it.
-    pub instance: String,
 }
 
 /// An AWS setting is missing or invalid. The message names the setting and says how to fix it.
@@ -32,27 +30,37 @@ pub struct Hosts {
 #[error("{0}")]
 pub struct Misconfigured(pub(crate) String);
 
-impl Hosts {
-    /// Returns the standard link-local addresses that AWS uses.
-    pub fn standard() -> Hosts {
-        Hosts { container: "http://169.254.170.2".to_owned(), instance: "http://169.254.169.254".to_owned() }
-    }
-}
-
 impl Environment {
-    /// Creates an environment that reads variables with `lookup` and uses the given metadata hosts.
-    pub fn new(lookup: impl Fn(&str) -> Option<String> + Send + Sync + 'static, hosts: Hosts) -> Environment {
-        Environment { lookup: Arc::new(lookup), hosts, fallback_region: None }
+    /// Creates an environment that has only these variables. An empty value counts as unset.
+    pub fn new(variables: impl IntoIterator<Item = (impl Into<String>, impl AsRef<str>)>) -> Environment {
+        let trimmed = variables.into_iter().map(|(name, value)| (name.into(), value.as_ref().trim().to_owned()));
+        let mut variables = HashMap::from_iter(trimmed);
+        variables.retain(|_, value| !value.is_empty());
+        Environment { variables: Arc::new(variables), fallback_region: None }
     }
 
     /// Returns the environment of the current process.
     pub fn of_this_process() -> Environment {
-        Environment::new(|name| std::env::var(name).ok(), Hosts::standard())
+        Environment::new(
+            std::env::vars_os().filter_map(|it| Some((it.0.into_string().ok()?, it.1.into_string().ok()?))),
+        )
     }
 
-    /// Returns the value of a variable. An empty value counts as unset.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
-        (self.lookup)(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+        self.variables.get(name).cloned()
+    }
+
+    /// Returns the variables and `overrides` in the form that `aws-config` reads. An empty override unsets a variable.
+    pub(crate) fn for_library(&self, overrides: impl IntoIterator<Item = (&'static str, String)>) -> Env {
+        let mut variables = HashMap::clone(&self.variables);
+        variables.extend(overrides.into_iter().map(|(name, value)| (name.to_owned(), value)));
+        variables.retain(|_, value| !value.is_empty());
+        variables.into()
+    }
+
+    /// Returns the name under which a role is assumed.
+    pub(crate) fn session_name(&self) -> String {
+        self.get("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "tenure".to_owned())
     }
 
     /// Parses a variable that must be `true` or `false`. An unset variable is false.
@@ -71,8 +79,7 @@ impl Environment {
         let from_variables = || self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"));
         let region = match requested.map(str::to_owned).or_else(from_variables) {
             Some(region) => region,
-            None => Profile::read(self)?
-                .and_then(|profile| profile.get("region"))
+            None => (self.profiles()?.get("region").map(str::to_owned))
                 .or_else(|| self.fallback_region.clone())
                 .ok_or_else(|| {
                     Misconfigured(
@@ -88,11 +95,66 @@ impl Environment {
             Err(Misconfigured(format!("{region:?} is not a valid AWS region; expected a name such as eu-west-1")))
         }
     }
+
+    /// Fails if a source of credentials is configured only in part, or cannot be read. The library would skip that
+    /// source, and the next one may yield another identity, such as the instance's role.
+    pub(crate) fn check_sources(&self) -> Result<(), Misconfigured> {
+        let is_set = |name: &str| self.variables.contains_key(name);
+        if let Some((set, missing)) = PAIRED_VARIABLES.iter().find(|(one, other)| is_set(one) && !is_set(other)) {
+            return Err(Misconfigured(format!("{set} is set, but {missing} is not")));
+        }
+        if is_set("AWS_ACCESS_KEY_ID") {
+            return Ok(());
+        }
+        for (variable, default, may_be_missing) in [
+            ("AWS_CONFIG_FILE", Some("~/.aws/config"), true),
+            ("AWS_SHARED_CREDENTIALS_FILE", Some("~/.aws/credentials"), true),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", None, false),
+        ] {
+            let Some(mut path) = self.get(variable).or(default.map(str::to_owned)) else { continue };
+            if let (Some(home), Some(rest)) = (self.get("HOME"), path.strip_prefix("~/")) {
+                path = format!("{home}/{rest}");
+            }
+            if let Err(error) = fs::read(&path)
+                && !(may_be_missing && error.kind() == ErrorKind::NotFound)
+            {
+                return Err(Misconfigured(format!("cannot read {path}: {error}; fix the file, or change {variable}")));
+            }
+        }
+        let profiles = self.profiles()?;
+        let selected = profiles.get_profile(profiles.selected_profile());
+        for profile in
+            successors(selected, |it| profiles.get_profile(it.get("source_profile")?)).take(MAX_PROFILE_CHAIN)
+        {
+            let incomplete = |why: &str| Err(Misconfigured(format!("the AWS profile {} {why}", profile.name())));
+            if let Some(source) = profile.get("source_profile").filter(|name| profiles.get_profile(name).is_none()) {
+                return incomplete(&format!("has the source_profile {source}, which does not exist"));
+            }
+            if profile.get("sso_session").is_some() && profile.get("sso_account_id").is_none() {
+                return incomplete("has an sso_session, but no sso_account_id");
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads `~/.aws/config` and `~/.aws/credentials`. Only the default profile may be missing.
+    fn profiles(&self) -> Result<ProfileSet, Misconfigured> {
+        let loaded = aws_config::profile::load(&Fs::real(), &self.for_library([]), &Default::default(), None)
+            .now_or_never()
+            .expect("the library reads the files with blocking calls");
+        let profiles = loaded.map_err(|error| Misconfigured(crate::rejection::deepest_cause(&error)))?;
+        match self.get("AWS_PROFILE") {
+            Some(name) if profiles.get_profile(&name).is_none() => Err(Misconfigured(format!(
+                "AWS_PROFILE names the profile {name}, which is in neither ~/.aws/credentials nor ~/.aws/config"
+            ))),
+            Some(_) | None => Ok(profiles),
+        }
+    }
 }
 
 impl fmt::Debug for Environment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Environment").field("hosts", &self.hosts).finish_non_exhaustive()
+        f.debug_struct("Environment").finish_non_exhaustive()
     }
 }
 

@@ -1,10 +1,10 @@
-//! Access to AWS: the standard credential chain, request signing, DynamoDB, STS, login tokens for RDS and MSK, and the
-//! set-up of the S3 client.
+//! Access to AWS: credentials, signed requests, DynamoDB, login tokens for RDS and MSK, and the set-up of the S3 client.
 //!
-//! All settings come from an [`Environment`]. A [`Provider`] holds the credentials and the HTTP clients.
+//! Amazon's own crates find the credentials and compute the signatures. All settings come from an [`Environment`]. A
+//! [`Provider`] holds the credentials and the HTTP client.
 
-mod clients;
-mod credentials;
+mod chain;
+mod client;
 mod dynamodb;
 mod endpoint;
 mod environment;
@@ -17,12 +17,12 @@ pub mod rds;
 mod rejection;
 #[cfg(feature = "s3")]
 pub mod s3;
-mod search;
-pub mod signature;
+mod signature;
 
-pub use credentials::Credentials;
+pub use aws_credential_types::Credentials;
+pub use chain::NoCredentials;
 pub use dynamodb::{DynamoDb, Error};
-pub use environment::{Environment, Hosts, Misconfigured};
-pub use provider::Provider;
+pub use environment::{Environment, Misconfigured};
+pub use provider::{Provider, Signer};
 pub use rejection::{AwsRejection, AwsRejectionKind};
-pub use search::NoCredentials;
+pub use signature::NotSigned;

@@ -1,25 +1,25 @@
 //! IAM database authentication for RDS and Aurora: a signed token takes the place of the password.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
+
+use aws_credential_types::Credentials;
 
 use crate::{
-    credentials::Credentials,
     endpoint::domain,
-    signature::{Scope, presign},
+    provider::Signer,
+    signature::{NotSigned, Scope, login},
 };
 
-/// How long a token can be used to log in. Connections that are already open stay open after the token expires.
-const TOKEN_TTL: Duration = Duration::from_secs(15 * 60);
-
 /// Creates a login token for one user on one server. The token is signed locally; no request is sent.
-pub fn token(host: &str, port: u16, user: &str, region: &str, credentials: &Credentials) -> String {
-    token_in(&Scope { time: SystemTime::now(), region, service: "rds-db" }, host, port, user, credentials)
+///
+/// # Errors
+/// Fails if the host's name has a control character.
+pub fn token(host: &str, port: u16, user: &str, region: &str, signer: &Signer) -> Result<String, NotSigned> {
+    token_in(&Scope { time: SystemTime::now(), region, service: "rds-db" }, host, port, user, &signer.credentials)
 }
 
-fn token_in(scope: &Scope<'_>, host: &str, port: u16, user: &str, credentials: &Credentials) -> String {
-    let host = format!("{}:{port}", host.to_ascii_lowercase());
-    let query = presign(&host, &[("Action", "connect"), ("DBUser", user)], TOKEN_TTL, scope, credentials);
-    format!("{host}/?{query}")
+fn token_in(scope: &Scope<'_>, host: &str, port: u16, user: &str, keys: &Credentials) -> Result<String, NotSigned> {
+    login(&format!("{}:{port}", host.to_ascii_lowercase()), &[("Action", "connect"), ("DBUser", user)], scope, keys)
 }
 
 /// Extracts the region from the host name of an RDS instance, cluster or proxy, such as
@@ -37,11 +37,11 @@ pub fn region_of_host(host: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::UNIX_EPOCH;
+    use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
 
-    /// The expected tokens were made with `generate_db_auth_token` of botocore 1.45, at 2026-03-01 12:00:00 UTC.
+    /// The expected signatures were made with `generate_db_auth_token` of botocore 1.45, at 2026-03-01 12:00:00 UTC.
     #[test]
     fn an_rds_auth_token_matches_the_token_that_botocore_generates() {
         let host = "db.abc.eu-west-1.rds.amazonaws.com";
@@ -51,8 +51,8 @@ mod tests {
             &X-Amz-Credential=AKIDEXAMPLE%2F20260301%2Feu-west-1%2Frds-db%2Faws4_request\
             &X-Amz-Date=20260301T120000Z&X-Amz-Expires=900&X-Amz-SignedHeaders=host";
         let token = |user, session: Option<&str>| {
-            let credentials = Credentials::new("AKIDEXAMPLE", "made-up-secret", session.map(str::to_owned));
-            token_in(&scope, host, 5432, user, &credentials)
+            let credentials = Credentials::from_keys("AKIDEXAMPLE", "made-up-secret", session.map(str::to_owned));
+            token_in(&scope, host, 5432, user, &credentials).unwrap()
         };
         assert_eq!(
             token("tenure", None),
@@ -65,8 +65,8 @@ mod tests {
             token("feed writer@ü", Some("to/ken+with=marks")),
             format!(
                 "{host}:5432/?Action=connect&DBUser=feed%20writer%40%C3%BC&{common}\
-                 &X-Amz-Security-Token=to%2Fken%2Bwith%3Dmarks\
-                 &X-Amz-Signature=8e97e42e7ed7ee02361997e461c66540ed3f75399d3ff840837ff0891aa669c4"
+                 &X-Amz-Signature=8e97e42e7ed7ee02361997e461c66540ed3f75399d3ff840837ff0891aa669c4\
+                 &X-Amz-Security-Token=to%2Fken%2Bwith%3Dmarks"
             )
         );
     }

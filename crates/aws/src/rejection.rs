@@ -2,6 +2,7 @@
 
 use std::{error::Error, fmt};
 
+use aws_credential_types::Credentials;
 use serde_json::Value;
 
 /// An error response from AWS: the request was received and had no effect.
@@ -71,11 +72,23 @@ fn classify(code: &str) -> Option<AwsRejectionKind> {
 
 /// Returns the root cause of a failed request, without the wrapping errors and without the URL.
 pub(crate) fn root_cause(error: &reqwest::Error) -> String {
-    let mut why: &dyn Error = error;
-    while let Some(deeper) = why.source() {
-        why = deeper;
-    }
-    if error.is_timeout() { "request timed out".to_owned() } else { why.to_string() }
+    if error.is_timeout() { "request timed out".to_owned() } else { deepest_cause(error) }
+}
+
+pub(crate) fn deepest_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), deepest_cause)
+}
+
+/// Returns `text` with `secrets` hidden. When AWS rejects a signature, its error message quotes the canonical request,
+/// which includes the session token.
+pub(crate) fn redact<'s>(text: &str, secrets: impl IntoIterator<Item = Option<&'s str>>) -> String {
+    let secrets = secrets.into_iter().flatten().filter(|secret| !secret.is_empty());
+    secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)"))
+}
+
+/// Returns the parts of `credentials` that no message may show.
+pub(crate) fn secrets(credentials: &Credentials) -> [Option<&str>; 2] {
+    [Some(credentials.secret_access_key()), credentials.session_token()]
 }
 
 impl fmt::Display for AwsRejection {

@@ -7,6 +7,7 @@ mod transport;
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use aws_credential_types::Credentials;
 use object_store::{
     ClientOptions, CredentialProvider, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum},
@@ -16,7 +17,6 @@ use reqwest::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 pub use self::failure::S3Failure;
 use self::transport::Transport;
 use crate::{
-    credentials::Credentials,
     endpoint::{Endpoint, configured_url, domain},
     environment::{Environment, Misconfigured},
     object_read::bucket_url_at,
@@ -92,7 +92,7 @@ impl S3Bucket {
         if let Some(arn) = role_arn {
             provider = provider.assuming(arn, external_id)?;
         }
-        let transport = Transport { http: provider.clients.clone()?.services, provider: provider.clone(), limits };
+        let transport = Transport { http: provider.http.clone()?, provider: provider.clone(), limits };
         let builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(region)
@@ -127,11 +127,17 @@ impl CredentialProvider for Provider {
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         match self.credentials().await {
-            Ok(Credentials { id, secret, token }) => {
-                Ok(Arc::new(AwsCredential { key_id: id, secret_key: secret, token }))
-            }
+            Ok(credentials) => Ok(Arc::new(for_object_store(&credentials))),
             Err(why) => Err(object_store::Error::Generic { store: "S3", source: S3Failure::transient(why).into() }),
         }
+    }
+}
+
+fn for_object_store(credentials: &Credentials) -> AwsCredential {
+    AwsCredential {
+        key_id: credentials.access_key_id().to_owned(),
+        secret_key: credentials.secret_access_key().to_owned(),
+        token: credentials.session_token().map(str::to_owned),
     }
 }
 

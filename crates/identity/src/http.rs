@@ -32,7 +32,7 @@ pub fn public() -> ClientBuilder {
     client(authority::client_with_system_roots())
 }
 
-/// Returns this process's AWS credential provider and HTTP clients. They are set up lazily, so an invalid proxy or CA
+/// Returns this process's AWS credential provider and HTTP client. They are set up lazily, so an invalid proxy or CA
 /// bundle is reported on the first request.
 pub fn aws(connect_timeout: Duration) -> Provider {
     Provider::configured(Environment::of_this_process(), connect_timeout)

@@ -360,7 +360,7 @@ impl<'d> Get<'d> {
 
     async fn s3_signature(&self, s3: &S3Read, uri: &Uri) -> Result<HeaderMap, Reason> {
         let keys = s3.keys.as_ref().map(|keys| keys.resolve(|key| self.secrets.value(key).map(str::to_owned)));
-        let keys = keys.transpose()?.map(|(id, secret, token)| Credentials::new(id, secret, token));
+        let keys = keys.transpose()?.map(|(id, secret, token)| Credentials::from_keys(id, secret, token));
         let headers = ObjectReader { region: s3.region.clone(), keys }.headers(&uri.to_string()).await;
         header_map(headers.map_err(|error| Reason::new(Code::SecretMissing, error.to_string()))?.into_iter())
     }

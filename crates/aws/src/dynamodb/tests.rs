@@ -37,14 +37,16 @@ async fn the_signature_matches_the_request_that_is_actually_sent() {
     // Recompute the signature from the request that the mock received.
     let names = ["content-type", "host", "x-amz-target"];
     let headers = names.map(|name| (name, call.header(name)));
-    let request = Request { method: "POST", path: "/", query: "", headers: &headers, body: &call.body };
+    let request = Request { method: "POST", url: "/", headers: &headers, body: &call.body };
     let date = call.header("x-amz-date");
     let (day, time) = date.split_once('T').unwrap();
     let iso = format!("{}-{}-{}T{}:{}:{}", &day[..4], &day[4..6], &day[6..], &time[..2], &time[2..4], &time[4..]);
     let time = OffsetDateTime::parse(&iso, &Rfc3339).unwrap().into();
     let scope = Scope { time, region: "eu-west-1", service: "dynamodb" };
-    let again = sign(&request, &scope, &Credentials::new("AKID", "SECRET", Some("TOKEN".into())));
-    assert_eq!(again.last().unwrap().1, call.header("authorization"));
+    let again =
+        sign(&request, &scope, Default::default(), &Credentials::from_keys("AKID", "SECRET", Some("TOKEN".into())))
+            .unwrap();
+    assert_eq!(again.headers().find(|(name, _)| *name == "authorization").unwrap().1, call.header("authorization"));
 }
 
 #[tokio::test]
@@ -96,7 +98,7 @@ async fn an_error_shows_whether_the_request_may_have_been_sent() {
     let unreachable = dynamodb(&url).call("PutItem", &parameters, TIMEOUT).await;
     assert!(matches!(unreachable, Err(Error::NotSent(_))), "{unreachable:?}");
 
-    let disabled = environment(&url, &[KEYS[0], ("AWS_EC2_METADATA_DISABLED", "true")]);
+    let disabled = environment(&url, &KEYS[..1]);
     let nobody = DynamoDb::new(Provider::new(disabled, client()), None, None).unwrap();
     let unsigned = nobody.call("PutItem", &parameters, TIMEOUT).await;
     assert!(matches!(&unsigned, Err(Error::NotSent(why)) if why.contains("no AWS credentials")), "{unsigned:?}");

@@ -6,12 +6,12 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use object_store::{
     ClientOptions, RetryConfig, StaticCredentialProvider,
-    aws::{AmazonS3, AmazonS3Builder, AwsCredential},
+    aws::{AmazonS3, AmazonS3Builder},
     client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService},
 };
 
-use super::S3Failure;
-use crate::{Credentials, search::sts::element};
+use super::{S3Failure, failure::ErrorBody, for_object_store};
+use crate::Credentials;
 
 /// Maximum number of retries of one request, so that one failed part does not end a long upload.
 const MAX_RETRIES: usize = 3;
@@ -27,18 +27,13 @@ struct CallersTransport(SendRequest);
 /// # Errors
 /// Fails if the URL is invalid.
 pub fn client(url: &str, region: &str, keys: Credentials, send: SendRequest) -> object_store::Result<AmazonS3> {
-    let Credentials { id, secret, token } = keys;
     AmazonS3Builder::new()
         // With this style, the library does not add the bucket's name, which the URL already has.
         .with_virtual_hosted_style_request(true)
         .with_bucket_name("bucket")
         .with_endpoint(url.trim_end_matches('/'))
         .with_region(region)
-        .with_credentials(Arc::new(StaticCredentialProvider::new(AwsCredential {
-            key_id: id,
-            secret_key: secret,
-            token,
-        })))
+        .with_credentials(Arc::new(StaticCredentialProvider::new(for_object_store(&keys))))
         .with_http_connector(CallersTransport(send))
         .with_retry(RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() })
         .build()
@@ -47,9 +42,9 @@ pub fn client(url: &str, region: &str, keys: Credentials, send: SendRequest) -> 
 /// Returns the code in an error response, such as `AccessDenied`, and whether a retry may succeed. The rest of the body
 /// can repeat the keys.
 pub fn error_code(status: u16, body: &[u8]) -> (String, bool) {
-    let code = element(&String::from_utf8_lossy(body), "Code");
-    let code = code.filter(|code| code.len() <= 50 && code.bytes().all(|byte| byte.is_ascii_alphabetic()));
-    let code = code.unwrap_or_default();
+    let code = ErrorBody::read(body).code;
+    let is_name = code.len() <= 50 && code.bytes().all(|byte| byte.is_ascii_alphabetic());
+    let code = if is_name { code } else { String::new() };
     let is_transient = match code.as_str() {
         // Nothing renews another party's keys.
         "ExpiredToken" => false,

@@ -2,6 +2,23 @@
 
 use std::{error::Error, fmt::Display, iter::successors};
 
+use serde::Deserialize;
+
+/// The body of an error response.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ErrorBody {
+    pub(super) code: String,
+    pub(super) message: String,
+}
+
+impl ErrorBody {
+    /// The fields are empty if the body is not such an error, but a proxy's page, for example.
+    pub(super) fn read(body: &[u8]) -> ErrorBody {
+        quick_xml::de::from_str(&String::from_utf8_lossy(body)).unwrap_or_default()
+    }
+}
+
 /// Why a request to S3 has failed. The request may still take effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]

@@ -1,10 +1,7 @@
 use object_store::{ObjectStore as _, ObjectStoreExt as _, path::Path};
 
 use super::*;
-use crate::{
-    Hosts,
-    mock::{Mock, client, environment},
-};
+use crate::mock::{Mock, assumed, client, environment};
 
 const KEYS: [(&str, &str); 3] =
     [("AWS_ACCESS_KEY_ID", "AKID"), ("AWS_SECRET_ACCESS_KEY", "SECRET"), ("AWS_SESSION_TOKEN", "TOKEN")];
@@ -22,7 +19,7 @@ async fn put(mock: &Mock, settings: S3Settings<'_>) -> S3Failure {
 
 #[test]
 fn the_url_of_a_bucket_depends_on_its_name_region_and_endpoint() {
-    let provider = Provider::new(Environment::new(|_| None, Hosts::standard()), client());
+    let provider = Provider::new(environment("", &[("AWS_ENDPOINT_URL", "")]), client());
     for (name, region, endpoint, expected) in [
         ("lake", Some("eu-west-1"), None, "https://lake.s3.eu-west-1.amazonaws.com/"),
         ("my.lake", Some("cn-north-1"), None, "https://s3.cn-north-1.amazonaws.com.cn/my.lake"),
@@ -57,13 +54,12 @@ async fn an_upload_requests_the_configured_encryption() {
 
 #[tokio::test]
 async fn a_role_is_assumed_with_the_keys_of_the_bucket() {
-    let issued = "<AccessKeyId>ROLE</AccessKeyId><SecretAccessKey>S</SecretAccessKey><SessionToken>T</SessionToken>\
-        <Expiration>2099-01-01T00:00:00Z</Expiration>";
-    let mock = Mock::start(move |call| (if call.line == "POST /" { 200 } else { 503 }, issued.into())).await;
-    let (keys, role_arn) = (Some(Credentials::new("OWN", "S", None)), Some("arn:aws:iam::1:role/writer"));
+    let issued = assumed("AssumeRole", "ROLE", 2099);
+    let mock = Mock::start(move |call| (if call.line == "POST /" { 200 } else { 503 }, issued.clone())).await;
+    let (keys, role_arn) = (Some(Credentials::from_keys("OWN", "S", None)), Some("arn:aws:iam::1:role/writer"));
     put(&mock, S3Settings { keys, role_arn, external_id: Some("acme"), ..settings() }).await;
     let [sts, upload] = &mock.calls()[..] else { panic!("{:?}", mock.calls()) };
-    assert!(sts.header("authorization").contains("Credential=OWN/") && sts.body.ends_with(b"&ExternalId=acme"));
+    assert!(sts.header("authorization").contains("Credential=OWN/") && sts.has("ExternalId=acme"));
     assert!(upload.header("authorization").contains("Credential=ROLE/"));
 }
 

@@ -10,8 +10,11 @@ use object_store::{
 };
 use reqwest::Client;
 
-use super::{S3Failure, S3Limits};
-use crate::{provider::Provider, rejection::root_cause, search::sts::element};
+use super::{S3Failure, S3Limits, failure::ErrorBody};
+use crate::{
+    provider::Provider,
+    rejection::{redact, root_cause, secrets},
+};
 
 /// The slowest upload that is waited for.
 const MIN_BYTES_PER_SECOND: u64 = 64 * 1024;
@@ -41,7 +44,7 @@ impl Transport {
             body.extend_from_slice(&chunk);
         }
         if !response.status().is_success() {
-            self.check_error(response.status().as_u16(), &String::from_utf8_lossy(&body)).await?;
+            self.check_error(response.status().as_u16(), &body).await?;
         }
         let mut complete = HttpResponse::new(body.into());
         (*complete.status_mut(), *complete.headers_mut()) = (response.status(), std::mem::take(response.headers_mut()));
@@ -49,13 +52,13 @@ impl Transport {
     }
 
     /// Fails unless the response reports a missing object or a condition that does not hold.
-    async fn check_error(&self, status: u16, body: &str) -> Result<(), S3Failure> {
+    async fn check_error(&self, status: u16, body: &[u8]) -> Result<(), S3Failure> {
         let credentials = self.provider.credentials().await.map_err(S3Failure::transient)?;
-        let [code, message] = ["Code", "Message"].map(|name| element(body, name).unwrap_or_default());
+        let ErrorBody { code, message } = ErrorBody::read(body);
         if ["ExpiredToken", "InvalidToken", "InvalidAccessKeyId"].contains(&code.as_str()) {
             self.provider.mark_rejected(&credentials);
         }
-        S3Failure::of_response(status, &code, &credentials.redact(&message)).map_or(Ok(()), Err)
+        S3Failure::of_response(status, &code, &redact(&message, secrets(&credentials))).map_or(Ok(()), Err)
     }
 }
 

@@ -195,7 +195,7 @@ impl AssetSource {
         }
         let keys =
             http.s3.as_ref().and_then(|s3| s3.keys.as_ref()).map(|keys| keys.resolve(secret::resolve)).transpose()?;
-        let keys = keys.map(|(id, secret, token)| Credentials::new(id, secret, token));
+        let keys = keys.map(|(id, secret, token)| Credentials::from_keys(id, secret, token));
         let private = http.headers.iter().map(|(name, text)| Ok((name, value(text)?)));
         let private = header_map(private.collect::<Result<Vec<_>, Reason>>()?.into_iter())?;
         let public = [(ACCEPT, "*/*"), (ACCEPT_ENCODING, "identity"), (CACHE_CONTROL, "no-cache"), (VIA, "1.1 tenure")];

@@ -1,6 +1,6 @@
 //! `aws_iam=true`: logging in to Amazon RDS with a token that is signed with the node's AWS credentials.
 
-use tenure_aws::{Credentials, Environment, Provider, rds};
+use tenure_aws::{Environment, Provider, Signer, rds};
 use tokio::task::spawn_blocking;
 
 use super::{Host, HostKind, conninfo::ConnectionParameters};
@@ -10,12 +10,6 @@ pub(super) struct Iam {
     user: String,
     /// The value of the `aws_region` parameter.
     region: Option<String>,
-}
-
-/// The AWS credentials that were used to sign the IAM tokens for one database login.
-pub(super) struct Signer {
-    provider: Provider,
-    credentials: Credentials,
 }
 
 impl Iam {
@@ -48,19 +42,9 @@ impl Iam {
         .await
         .map_err(|error| error.to_string())?;
         let regions = regions.map_err(|error| format!("{error} (or set aws_region in the connection string)"))?;
-        let provider = provider.or_region(&regions[0]);
-        let credentials = provider.credentials().await.map_err(|error| error.to_string())?;
-        let token =
-            |(host, region): (&Host, &String)| rds::token(&host.name, host.port, &self.user, region, &credentials);
-        let tokens = hosts.iter().zip(&regions).map(token).collect();
-        Ok((tokens, Signer { provider, credentials }))
-    }
-}
-
-impl Signer {
-    /// Reports that the database rejected an IAM token. This makes the provider reload the AWS keys, in case they have
-    /// been rotated.
-    pub(super) fn rejected(&self) {
-        self.provider.mark_rejected(&self.credentials);
+        let signer = provider.or_region(&regions[0]).signer().await.map_err(|error| error.to_string())?;
+        let token = |(host, region): (&Host, &String)| rds::token(&host.name, host.port, &self.user, region, &signer);
+        let tokens: Result<_, _> = hosts.iter().zip(&regions).map(token).collect();
+        Ok((tokens.map_err(|error| error.to_string())?, signer))
     }
 }

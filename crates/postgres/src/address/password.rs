@@ -3,15 +3,11 @@
 
 use std::path::Path;
 
+use tenure_aws::Signer;
 use tenure_system::{bounded, encoding, secret, secret::MAX_FILE_BYTES};
 use tokio::task::spawn_blocking;
 
-use super::{
-    Address,
-    conninfo::ConnectionParameters,
-    iam::{Iam, Signer},
-    passfile,
-};
+use super::{Address, conninfo::ConnectionParameters, iam::Iam, passfile};
 
 const VARIABLE: &str = "PGPASSWORD";
 

@@ -56,7 +56,8 @@ pub(super) async fn store(
         Sender { receiver: Arc::clone(receiver), world: Arc::clone(&flow.world), until: flow.grant.validity.clone() };
     let send: external::SendRequest = Arc::new(move |request| Box::pin(sender.clone().send(request)));
     let url = receiver.target().await?.url();
-    let client = external::client(&url, &object.region, Credentials::new(id, key, token), send).map_err(failed)?;
+    let client =
+        external::client(&url, &object.region, Credentials::from_keys(id, key, token), send).map_err(failed)?;
     let path = Path::parse(&object.name).map_err(|error| failed(error.into()))?;
 
     download.expect_end(&flow.spec);

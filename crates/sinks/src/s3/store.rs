@@ -84,7 +84,7 @@ impl ObjectStore {
     pub(super) fn new(location: &S3Location, limits: S3Limits) -> Result<ObjectStore, Reason> {
         let (bucket, prefix) = location.bucket_and_prefix().map_err(|why| Reason::new(Code::SinkRefuses, why))?;
         let keys = match &location.keys {
-            Some((id, key)) => Some(Credentials::new(secret::resolve(id)?, secret::resolve(key)?, None)),
+            Some((id, key)) => Some(Credentials::from_keys(secret::resolve(id)?, secret::resolve(key)?, None)),
             None => None,
         };
         let settings = S3Settings {

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use reqwest::Client;
 use rustls::{ClientConfig, RootCertStore, crypto::ring};
 use serde_json::json;
-use tenure_aws::{DynamoDb, Environment, Hosts, Provider};
+use tenure_aws::{DynamoDb, Environment, Provider};
 use tenure_store_journal::{
     driver::{Driver, DriverError, If, JournalRow, MAX_BODY_BYTES, Page, Space},
     dynamodb::DynamoDbTable,
@@ -40,9 +40,11 @@ fn http() -> Client {
 }
 
 fn dynamodb(url: &str) -> DynamoDb {
-    let keys = |name: &str| ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].contains(&name).then(|| "fake".to_owned());
-    let nowhere = "nowhere://".to_owned();
-    let environment = Environment::new(keys, Hosts { container: nowhere.clone(), instance: nowhere });
+    let environment = Environment::new([
+        ("AWS_ACCESS_KEY_ID", "fake"),
+        ("AWS_SECRET_ACCESS_KEY", "fake"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+    ]);
     DynamoDb::new(Provider::new(environment, http()), Some("eu-west-1"), Some(url)).unwrap()
 }
 

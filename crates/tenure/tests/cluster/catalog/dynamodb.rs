@@ -2,7 +2,7 @@
 //! DynamoDB tables.
 
 use serde_json::json;
-use tenure_aws::{DynamoDb, Environment, Hosts, Provider};
+use tenure_aws::{DynamoDb, Environment, Provider};
 use tenure_fleet::feeds::FeedPlan;
 use tenure_identity::http;
 use tenure_testbed::dynamodb::DynamoDbLocal;
@@ -25,8 +25,7 @@ async fn a_catalog_reads_all_rows_of_a_table_that_spans_several_pages() {
     bed.start(node).await;
     run_from_a_file(bed, ROWS).await;
 
-    let hosts = Hosts { container: local.url(), instance: local.url() };
-    let environment = Environment::new(|name| KEYS.contains(&name).then(|| "local".to_owned()), hosts);
+    let environment = Environment::new([(KEYS[0], "local"), (KEYS[1], "local"), ("AWS_EC2_METADATA_DISABLED", "true")]);
     let provider = Provider::new(environment, http::plain().build().unwrap());
     let client = DynamoDb::new(provider, Some("eu-west-1"), Some(&local.url())).unwrap();
     let from = json!({ "dynamodb": { "table": "feeds", "region": "eu-west-1", "endpoint": local.url() } });

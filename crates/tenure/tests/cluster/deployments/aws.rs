@@ -110,10 +110,14 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, seen: &Requests) -> 
     while !request.ends_with("\r\n\r\n") && stream.read_line(&mut request).await? > 0 {}
     let length = header(&request, "content-length").map_or(0, |length| length.parse().unwrap());
     (&mut stream).take(length).read_to_string(&mut request).await?;
-    let (status, body) = if request.contains("Action=AssumeRole") {
-        let issued = "<AccessKeyId>ROLEKEY</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
-            <SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration>";
-        (200, issued)
+    let action = request.split("Action=").nth(1).and_then(|rest| rest.split('&').next()).unwrap_or_default();
+    let assumed = format!(
+        "<{action}Response><{action}Result><Credentials><AccessKeyId>ROLEKEY</AccessKeyId>\
+         <SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>\
+         <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></{action}Result></{action}Response>"
+    );
+    let (status, body) = if action.starts_with("AssumeRole") {
+        (200, assumed.as_str())
     } else if request.starts_with("GET /task ") {
         (200, r#"{"AccessKeyId":"TASKKEY","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}"#)
     } else if request.contains("DynamoDB_20120810.Scan") {
