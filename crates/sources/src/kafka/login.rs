@@ -23,7 +23,7 @@ const CHECK_PASSWORD: &str = "check the user, password and mechanism in `sasl`";
 
 /// Logs in, for the first time or again. Returns the lifetime of the session in milliseconds, or 0 if it is unlimited.
 pub(super) async fn log_in(connection: &mut KafkaConnection, source: &CredentialSource) -> Result<i64, Reason> {
-    let (sasl, SaslCredential { value, secrets }) = (source.sasl(), source.current(None).await?);
+    let (sasl, SaslCredential { value, secrets, signer }) = (source.sasl(), source.current(None).await?);
     let (name, remedy) = match sasl.mechanism {
         SaslMechanism::Plain => ("PLAIN", CHECK_PASSWORD),
         SaslMechanism::ScramSha256 => ("SCRAM-SHA-256", CHECK_PASSWORD),
@@ -33,7 +33,8 @@ pub(super) async fn log_in(connection: &mut KafkaConnection, source: &Credential
         }
         SaslMechanism::AwsMskIam => (
             "OAUTHBEARER",
-            "check `region`, that `brokers` has the ports for IAM, and that the node's role has kafka-cluster:Connect",
+            "check `region`, that `brokers` has the ports for IAM, and that the node's AWS credentials are valid and \
+             allow kafka-cluster:Connect",
         ),
     };
     let mut login = Login { connection, secrets, remedy, session_millis: 0 };
@@ -49,8 +50,12 @@ pub(super) async fn log_in(connection: &mut KafkaConnection, source: &Credential
         SaslMechanism::ScramSha256 | SaslMechanism::ScramSha512 => login.scram(name, user, &value).await,
         SaslMechanism::OAuthBearer | SaslMechanism::AwsMskIam => login.bearer(&value, &sasl.extensions).await,
     };
-    if outcome.as_ref().is_err_and(|reason| reason.code == Code::SourceFailed) && sasl.oauth2.is_some() {
-        let _for_the_next_attempt = source.current(Some(&value)).await;
+    if outcome.as_ref().is_err_and(|reason| reason.code == Code::SourceFailed) {
+        if let Some(signer) = signer {
+            signer.rejected();
+        } else if sasl.oauth2.is_some() {
+            let _for_the_next_attempt = source.current(Some(&value)).await;
+        }
     }
     outcome.map(|()| login.session_millis)
 }

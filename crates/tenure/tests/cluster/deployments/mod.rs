@@ -12,6 +12,8 @@ mod files;
 mod isolation;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+#[cfg(feature = "kafka")]
+mod msk;
 mod operator;
 mod readiness;
 mod rolling;
