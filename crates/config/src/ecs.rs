@@ -53,10 +53,11 @@ struct Volume {
 struct Network {
     #[serde(rename = "NetworkMode")]
     mode: String,
+    /// In the network mode `host`, the only address is an empty string.
     #[serde(rename = "IPv4Addresses")]
-    v4: Vec<IpAddr>,
+    v4: Vec<String>,
     #[serde(rename = "IPv6Addresses")]
-    v6: Vec<IpAddr>,
+    v6: Vec<String>,
 }
 
 impl Task {
@@ -133,9 +134,10 @@ impl RawConfig {
         self.name = self.name.take().or(Some(id).filter(|id| !id.is_empty()));
         self.zone = self.zone.take().or_else(|| task.availability_zone.clone());
         let networks = task.containers.iter().flat_map(|container| &container.networks);
-        let own = networks.filter(|network| network.mode == "awsvpc").flat_map(|n| n.v4.iter().chain(&n.v6)).next();
+        let mut addresses = networks.filter(|network| network.mode == "awsvpc").flat_map(|n| n.v4.iter().chain(&n.v6));
+        let own = addresses.find_map(|address| address.parse::<IpAddr>().ok());
         if self.listens_on_wildcard() {
-            self.advertise = self.advertise.take().or(own.map(IpAddr::to_string));
+            self.advertise = self.advertise.take().or(own.map(|address| address.to_string()));
         }
         let data = self.data.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
         let data = path::absolute(data).unwrap_or_else(|_| data.to_owned());
@@ -216,6 +218,16 @@ mod tests {
         ] {
             assert_eq!(is_ephemeral(volumes, Disk::Local), expected, "{volumes:?}");
         }
+    }
+
+    #[test]
+    fn an_empty_address_does_not_discard_the_other_metadata() {
+        let everywhere = RawConfig { api: Some("0.0.0.0:7070".to_owned()), ..RawConfig::default() };
+        let on_host = completed(everywhere.clone(), &TASK.replace("awsvpc", "host").replace("10.0.2.61", ""));
+        assert_eq!((on_host.name.as_deref(), on_host.zone.as_deref()), (Some("158d1c8083dd"), Some("us-west-2d")));
+        assert_eq!((on_host.ephemeral, on_host.advertise), (Some(true), None));
+        let only_v6 = TASK.replace(r#"["10.0.2.61"]"#, r#"[""], "IPv6Addresses": ["2001:db8::1"]"#);
+        assert_eq!(completed(everywhere, &only_v6).advertise.as_deref(), Some("2001:db8::1"));
     }
 
     #[test]
