@@ -10,6 +10,7 @@ mod routes;
 mod s3;
 mod serve;
 mod settings;
+mod sql;
 mod sqlite;
 mod stdout;
 mod table;
