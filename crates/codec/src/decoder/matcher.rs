@@ -77,7 +77,7 @@ impl Matcher {
         let has_large_class = parts.classes.iter().any(|class| class.chars.ranges().len() > MAX_PLAIN_RANGES);
         let alphabet = has_large_class.then(|| Alphabet::new(&parts.classes));
         // Validation has limited the size and the depth.
-        let regex = RegexBuilder::new(&explicit_pattern(&parts, alphabet.as_ref()))
+        let regex = RegexBuilder::new(&explicit_pattern(pattern, &parts, alphabet.as_ref()))
             .size_limit(usize::MAX)
             .nest_limit(u32::MAX)
             .dfa_size_limit(MAX_AUTOMATON_BYTES)
@@ -144,7 +144,7 @@ fn start_of(message: &str) -> &str {
 }
 
 /// Returns the pattern in a form whose meaning depends neither on the library's tables nor on its optimisations.
-fn explicit_pattern(parts: &PatternParts, alphabet: Option<&Alphabet>) -> String {
+fn explicit_pattern(pattern: &str, parts: &PatternParts, alphabet: Option<&Alphabet>) -> String {
     // The library would turn `.*a|.*b` into `.*(?:a|b)`, which prefers the last match to the first alternative. An
     // alternative that never matches prevents this.
     let alternations = parts.alternations.iter().map(|start| (*start..*start, format!("{EMPTY_CLASS}|")));
@@ -153,10 +153,10 @@ fn explicit_pattern(parts: &PatternParts, alphabet: Option<&Alphabet>) -> String
     edits.sort_by_key(|(span, _)| (span.start, span.end));
     let (mut explicit, mut copied) = (String::new(), 0);
     for (span, text) in &edits {
-        explicit.extend([&parts.text[copied..span.start], text]);
+        explicit.extend([&pattern[copied..span.start], text]);
         copied = span.end;
     }
-    explicit + &parts.text[copied..]
+    explicit + &pattern[copied..]
 }
 
 /// Returns a class as a list of its ranges, which no flag affects.

@@ -131,6 +131,7 @@ mod tests {
             (json!({ "pattern": "(?<n>" }), "not a valid regular expression"),
             (json!({ "pattern": r"(?<n>\p{Klingon})" }), "Unicode property not found"),
             (json!({ "pattern": r"(?<n>\w{1021})" }), "too complex"),
+            (json!({ "pattern": "(?<n>a(?i)*)" }), "repetition operator missing expression"),
             (json!({ "pattern": "(?<n>a{4294967295}{4294967295}{4294967295})" }), "too complex"),
             (json!({ "pattern": format!("(?<n>a{})", "?*".repeat(60)) }), "more than 50 levels"),
             (json!({ "pattern": "(?<n>.){0}" }), "no named group"),

@@ -56,33 +56,6 @@ fn the_first_alternative_wins_even_if_all_have_the_same_start() {
     assert_eq!(first_group(r"(?x) ( \w*a | \w*b )", "xaxb"), Some("xa"));
 }
 
-#[test]
-fn ignoring_case_applies_to_a_posix_class_after_its_negation() {
-    assert_eq!(first_group(r"(?i)([[:^upper:]]+)", "abC"), Some("abC"));
-}
-
-/// The expected values are those of release 0.3.0.
-#[test]
-fn a_repetition_after_a_flag_repeats_the_part_before_the_flag() {
-    for (pattern, text, expected) in [
-        (r"(a(?i)*b)", "aAaB", "aB"),
-        (r"(\d(?s)(?i){2}x)", "123X", "23X"),
-        (r"(a(?U)+)", "aaa", "a"),
-        (r"(?U)(a(?-U)+)", "aaa", "aaa"),
-        (r"(a(?U)+?)", "aaa", "aaa"),
-        (r"((?:ab+)(?U)+)", "abbab", "abb"),
-        (r"(a+(?i)?)", "aaa", "aaa"),
-        (r"(a(?i)+(?s)?b|c(?i)+)", "ccC", "ccC"),
-        ("(a(?x) # many\n + \\  b)", "aa b", "aa b"),
-    ] {
-        assert_eq!(first_group(pattern, text), Some(expected), "{pattern}");
-    }
-    for pattern in ["*a", "(?i)*", "a|(?i)+", "a((?i){2})", "a(?)", "a(*)", "a|*"] {
-        let error = PatternParts::of(pattern).unwrap_err().to_string();
-        assert_eq!(error, "is not a valid regular expression: repetition operator missing expression", "{pattern}");
-    }
-}
-
 /// Counted classes have taken seconds to compile: <https://github.com/VictoriaMetrics/VictoriaLogs/issues/1124>.
 #[test]
 fn a_counted_unicode_class_compiles_to_a_small_program() {
@@ -132,8 +105,7 @@ fn ignoring_case_adds_the_same_characters_as_in_the_library() {
 }
 
 fn pattern() -> impl Strategy<Value = String> {
-    let atoms =
-        r"\w \W . \b \B \< ^ $ a k ü Ü 東 \xE9 \p{Lu} \P{Greek} \p{Zl} [^ü] [a-zà-ö] [\w--é] [a&&b] [[:upper:]]";
+    let atoms = r"\w \W . \b \B \< ^ $ a k ü Ü 東 \xE9 \p{Lu} \P{Greek} \p{Zl} [^ü] [a-zà-ö] [\w--é] [a&&b] [[:upper:]] [[:^upper:]]";
     let part = (
         select(&["(", "(?i:", "(?s:", "(?R:", "(?x: ", "((?i)"][..]),
         vec(select(atoms.split(' ').collect::<Vec<_>>()), 1..3),

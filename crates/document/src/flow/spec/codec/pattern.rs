@@ -3,12 +3,11 @@
 //! Validation only parses a pattern. Compiling takes far longer, and is left to the nodes that run the flow.
 
 mod class;
-mod repetition;
 
 use std::{cell::RefCell, collections::VecDeque, ops::Range, rc::Rc};
 
 use regex_syntax::{
-    ast::{self, Ast, ClassSetItem, GroupKind, RepetitionKind, RepetitionRange},
+    ast::{self, Ast, ClassSetItem, GroupKind, RepetitionKind, RepetitionRange, parse::Parser},
     hir::ClassUnicode,
 };
 
@@ -26,8 +25,8 @@ const MAX_DEPTH: usize = 50;
 /// Number of parsed patterns that a thread remembers. The flows of a catalog all have the same patterns.
 const MAX_RECENT_PATTERNS: usize = 16;
 
-// The estimated sizes of the parts of a compiled pattern. Release 0.3.0 measures these sizes. Higher ones would reject
-// stored documents, and lower ones would accept documents that its nodes cannot run.
+// The estimated sizes of the parts of a compiled pattern. Higher ones would reject stored documents, and lower ones
+// would accept documents that the nodes of the previous release cannot run.
 const STATE_BYTES: usize = 32;
 const RANGE_BYTES: usize = 8;
 const BRANCH_BYTES: usize = 4;
@@ -77,7 +76,7 @@ impl PatternSummary {
             if let Some((_, parsed)) = recent.iter().find(|(text, _)| **text == *pattern) {
                 return parsed.clone();
             }
-            let parsed = repetition::parse(pattern).and_then(|(_, tree)| Walk::new(None).run(&tree)).map(Rc::new);
+            let parsed = Walk::new(None).run(pattern).map(Rc::new);
             recent.truncate(MAX_RECENT_PATTERNS - 1);
             recent.push_front((pattern.into(), parsed.clone()));
             parsed
@@ -88,17 +87,15 @@ impl PatternSummary {
 /// A part of a pattern that matches one character, such as `\w`, `.` or `[a-z]`.
 #[derive(Debug)]
 pub struct PatternClass {
-    /// The part's bytes in [`PatternParts::text`].
+    /// The part's bytes in the pattern.
     pub span: Range<usize>,
     /// The characters that the part matches, with the pattern's flags applied.
     pub chars: ClassUnicode,
 }
 
-/// A pattern, with the parts that the codec rewrites before it compiles the pattern.
+/// The parts of a pattern that the codec rewrites before it compiles the pattern.
 #[derive(Default, Debug)]
 pub struct PatternParts {
-    /// The pattern in the syntax of the `regex` crate.
-    pub text: String,
     /// The parts that match one character, in their order, except for case-sensitive ASCII literals.
     pub classes: Vec<PatternClass>,
     /// The offset of each list of alternatives.
@@ -112,9 +109,8 @@ impl PatternParts {
     /// Fails if the pattern is invalid or exceeds a limit.
     pub fn of(pattern: &str) -> Result<PatternParts, PatternError> {
         PatternSummary::of(pattern)?;
-        let (text, tree) = repetition::parse(pattern)?;
-        let mut parts = PatternParts { text: text.into_owned(), ..PatternParts::default() };
-        Walk::new(Some(&mut parts)).run(&tree)?;
+        let mut parts = PatternParts::default();
+        Walk::new(Some(&mut parts)).run(pattern)?;
         Ok(parts)
     }
 }
@@ -134,8 +130,9 @@ impl<'c> Walk<'c> {
         Walk { parts, modifiers: Modifiers::default(), summary: PatternSummary::default(), groups: 0 }
     }
 
-    fn run(mut self, tree: &Ast) -> Result<PatternSummary, PatternError> {
-        let size = self.visit(tree, 0)?;
+    fn run(mut self, pattern: &str) -> Result<PatternSummary, PatternError> {
+        let tree = Parser::new().parse(pattern).map_err(|error| PatternError::Invalid(error.kind().to_string()))?;
+        let size = self.visit(&tree, 0)?;
         let names: usize = self.summary.names.iter().map(|name| name.len() + size_of::<u32>()).sum();
         // The entire match is a group too, and a further state ends it.
         if size + 3 * STATE_BYTES + (self.groups + 1) * GROUP_BYTES + names > MAX_COMPILED_BYTES {

@@ -1,11 +1,10 @@
 //! Determines which characters a class in a pattern matches.
 //!
-//! The meanings are those of the `regex` crate, with three exceptions:
+//! The meanings are those of the `regex` crate, with two exceptions:
 //!
 //! - `\d` and `\s` match only ASCII. No column converts other digits to a number, and a no-break space is usually part
 //!   of a value, as in `1 000`.
 //! - `(?-u)` limits `\w` and `(?i)` to ASCII, but a class still matches characters rather than bytes.
-//! - `(?i)` applies to a class such as `[:^upper:]` after its negation, as in release 0.3.0.
 
 use std::sync::LazyLock;
 
@@ -89,7 +88,7 @@ impl ClassResolver {
             ClassSetItem::Empty(_) => ClassUnicode::empty(),
             ClassSetItem::Literal(literal) => self.with_cases(ranges(&[(literal.c, literal.c)])),
             ClassSetItem::Range(range) => self.with_cases(ranges(&[(range.start.c, range.end.c)])),
-            ClassSetItem::Ascii(class) => self.with_cases(negated_if(class.negated, posix(&class.kind, class.span)?)),
+            ClassSetItem::Ascii(class) => negated_if(class.negated, self.with_cases(posix(&class.kind, class.span)?)),
             ClassSetItem::Perl(class) => {
                 let chars = match class.kind {
                     ClassPerlKind::Digit => posix(&ClassAsciiKind::Digit, class.span)?,
