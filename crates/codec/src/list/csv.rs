@@ -1,16 +1,14 @@
 //! Parses CSV. The first line names the columns, and an empty cell is a missing value.
 //!
-//! This module splits the fields itself. It needs three facts that CSV libraries do not report: whether a field was
-//! quoted, whether a space precedes a quote, and the line on which an unclosed quote starts.
-//!
-//! Unclosed quotes must be detected. A lenient parser would read the rest of the file as one value, so the remaining
-//! rows would appear to be deleted. The catalog would then remove those rows' flows.
+//! `csv-core` accepts any input. After a quote that is not closed, it reads the rest of the file as one value. The
+//! remaining rows would appear to be deleted, and the catalog would remove their flows, so the quotes are checked here.
 
 use std::{
     borrow::Cow,
     collections::{BTreeMap, HashMap},
 };
 
+use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
 use serde_json::value::RawValue;
 use tenure_document::catalog::ListError;
 
@@ -144,11 +142,15 @@ struct Records<'t> {
     rest: &'t str,
     separator: char,
     line: usize,
+    parser: Reader,
+    /// Receives the text of a field.
+    unquoted: Vec<u8>,
 }
 
 impl<'t> Records<'t> {
     fn new(text: &'t str, separator: char) -> Records<'t> {
-        Records { rest: text, separator, line: 1 }
+        let parser = ReaderBuilder::new().delimiter(separator as u8).build();
+        Records { rest: text, separator, line: 1, parser, unquoted: vec![0; text.len() + 1] }
     }
 
     fn record(&mut self) -> Result<Record<'t>, RecordError> {
@@ -169,33 +171,33 @@ impl<'t> Records<'t> {
     fn field(&mut self) -> Result<Field<'t>, RecordError> {
         let separator = self.separator;
         let ends = |c: char| c == separator || c == '\r' || c == '\n';
-        let is_padding = |c: char| c.is_whitespace() && !ends(c);
-        if let Some(opened) = self.rest.trim_start_matches(is_padding).strip_prefix('"') {
-            let closed =
-                closing_quote(opened).map(|at| (&opened[..at], opened[at + 1..].trim_start_matches(is_padding)));
-            // A space before an opening quote means that the field was typed by hand, because CSV writers never put one
-            // there. If that field would span several lines, assume that its closing quote is missing.
-            let is_typed = !self.rest.starts_with('"');
-            // TSV often has no quoting, so a value whose further lines all have tabs is most likely several rows.
-            let has_rows = |inner: &str| {
-                let mut further = inner.split(['\r', '\n']).skip(1).filter(|line| !line.is_empty()).peekable();
-                separator == '\t' && further.peek().is_some() && further.all(|line| line.contains('\t'))
-            };
-            let is_stray = |inner: &str| is_typed && inner.contains(['\r', '\n']) || has_rows(inner);
-            match closed {
-                Some((inner, rest)) if rest.chars().next().is_none_or(ends) && !is_stray(inner) => {
-                    self.line += line_breaks(inner);
-                    self.rest = rest;
-                    return Ok(Field { text: inner.trim().replace("\"\"", "\"").into(), is_quoted: true });
-                }
-                // Only the start of the field is quoted, as in `"Best" Co`, so read it as an unquoted field.
-                Some((inner, _)) if !inner.contains(ends) => (),
-                _ => return Err(RecordError::UnclosedQuote { line: self.line }),
-            }
-        }
-        let (text, rest) = self.rest.split_at(self.rest.find(ends).unwrap_or(self.rest.len()));
+        let start = self.rest.trim_start_matches(|c: char| (c.is_whitespace() || c == '\u{feff}') && !ends(c));
+        // A space before an opening quote means that the field was typed by hand, because CSV writers never put one
+        // there. If that field spans several lines, assume that its closing quote is missing.
+        let is_typed = start.len() < self.rest.len();
+        self.parser.reset();
+        // The parser would skip a line break at the start.
+        let input = if start.starts_with(ends) { "" } else { start };
+        let (result, read, written) = self.parser.read_field(input.as_bytes(), &mut self.unquoted);
+        let (raw, rest) = start.split_at(read - usize::from(matches!(result, ReadFieldResult::Field { .. })));
         self.rest = rest;
-        Ok(Field { text: text.trim().into(), is_quoted: false })
+        let Some(opened) = raw.trim_end().strip_prefix('"') else {
+            return Ok(Field { text: raw.trim_end().into(), is_quoted: false });
+        };
+        // TSV often has no quoting, so a value whose further lines all have tabs is most likely several rows.
+        let mut further = opened.split(['\r', '\n']).skip(1).filter(|line| !line.is_empty()).peekable();
+        let is_stray =
+            further.peek().is_some() && (is_typed || separator == '\t' && further.all(|it| it.contains('\t')));
+        match opened.replace("\"\"", "_").split_once('"') {
+            Some((_, "")) if !is_stray => {
+                self.line += line_breaks(raw);
+                let text = String::from_utf8_lossy(&self.unquoted[..written]).trim().to_owned();
+                Ok(Field { text: text.into(), is_quoted: true })
+            }
+            // Only the start of the field is quoted, as in `"Best" Co`, so read it as an unquoted field.
+            Some(_) if !raw.contains(ends) => Ok(Field { text: raw.trim_end().into(), is_quoted: false }),
+            _ => Err(RecordError::UnclosedQuote { line: self.line }),
+        }
     }
 }
 
@@ -213,18 +215,6 @@ impl<'t> Iterator for Records<'t> {
             }
         }
         None
-    }
-}
-
-/// Returns the offset of the first quote that is not doubled.
-fn closing_quote(text: &str) -> Option<usize> {
-    let mut from = 0;
-    loop {
-        let at = from + text[from..].find('"')?;
-        if !text[at + 1..].starts_with('"') {
-            return Some(at);
-        }
-        from = at + 2;
     }
 }
 
