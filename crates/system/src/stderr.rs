@@ -2,7 +2,8 @@
 //! pipe that is never drained.
 //!
 //! A dedicated thread does the writing. All other threads queue their lines and never wait. Lines that cannot be
-//! written are lost.
+//! written are lost. `tracing-appender` cannot do this job: it flushes only once, may take a second to do so, and
+//! reports a timeout on standard output, which belongs to the `stdout` sink.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},

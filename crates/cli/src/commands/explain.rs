@@ -158,15 +158,7 @@ impl Explanation {
 
 /// Wraps a sentence into lines of at most [`WIDTH`] characters.
 fn wrapped(text: &str) -> Vec<String> {
-    let mut lines = vec![String::new()];
-    for word in text.split(' ') {
-        match lines.last_mut() {
-            Some(line) if line.is_empty() => line.push_str(word),
-            Some(line) if line.len() + 1 + word.len() <= WIDTH => line.extend([" ", word]),
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    lines
+    textwrap::wrap(text, show::wrapping(WIDTH)).into_iter().map(String::from).collect()
 }
 
 fn path(spec: &Spec) -> String {

@@ -149,3 +149,11 @@ pub(super) fn shortened(text: &str, max_chars: usize) -> String {
 pub(super) fn printable(text: &str) -> String {
     text::printable(text).into_owned()
 }
+
+/// Returns the options for lines that break only at spaces, so that a name or a command's option stays whole.
+pub(crate) fn wrapping(width: usize) -> textwrap::Options<'static> {
+    textwrap::Options::new(width)
+        .break_words(false)
+        .word_separator(textwrap::WordSeparator::AsciiSpace)
+        .word_splitter(textwrap::WordSplitter::NoHyphenation)
+}

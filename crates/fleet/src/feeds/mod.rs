@@ -23,7 +23,6 @@ pub mod behaviour;
 pub mod schedule;
 mod server;
 mod websocket;
-mod wheel;
 
 use std::{
     collections::BTreeMap,

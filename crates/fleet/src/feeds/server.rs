@@ -2,7 +2,7 @@
 //! for it to disconnect. All clients share one timer and one buffer, even if there are ten thousand.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     io,
     net::SocketAddr,
     sync::{
@@ -32,9 +32,10 @@ use super::{
     ledger::{Visit, VisitLedger},
     schedule::{Schedule, render},
     websocket::{self, Frames, ReaderMessage},
-    wheel::Wheel,
 };
 
+/// Maximum number of ticks between two visits of a client, so that a disconnected one is forgotten.
+const MAX_WAIT_TICKS: u64 = 512;
 /// Maximum time to wait for a new connection's `SUBSCRIBE` message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of bytes sent to one client before the next client is served. The limit keeps a client with a large
@@ -44,8 +45,6 @@ const MAX_TURN_BYTES: usize = 512 * 1024;
 const FLOOD_RECORDS: u64 = 4_000;
 /// Maximum number of records in a page of a feed's history.
 const HISTORY_PAGE_RECORDS: usize = 1_000;
-/// Number of slots in the timer wheel. With the default tick of 50 ms, the wheel covers 25 s.
-const WHEEL_SLOTS: usize = 512;
 
 /// One feed.
 #[derive(Debug)]
@@ -85,7 +84,7 @@ pub(super) struct Shared {
     pub(super) ledger: Mutex<VisitLedger>,
     pub(super) stopped: Mutex<Option<Moment>>,
     readers: Mutex<HashMap<u64, Arc<Reader>>>,
-    /// New readers that have not been added to the timer wheel yet.
+    /// New readers that have not been scheduled yet.
     fresh: Mutex<Vec<Arc<Reader>>>,
     connections: AtomicU64,
     /// CPU time used by the server's thread, in microseconds.
@@ -293,7 +292,7 @@ fn open(
     let reader = Arc::new(reader);
     shared.ledger.lock().opened(feed, Visit { connection, peer, from: shared.now(), until: None, after });
     shared.readers.lock().insert(connection, reader.clone());
-    // Send the existing records immediately. The timer wheel schedules the later ones.
+    // Send the existing records immediately. The timer sends the later ones.
     advance(shared, &reader, &mut Scratch::default());
     shared.fresh.lock().push(reader.clone());
     reader
@@ -383,20 +382,20 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
     Some(soon)
 }
 
-/// Runs the timer wheel forever. On each tick, sends records to the clients that are scheduled for that tick.
+/// Runs the timer forever. On each tick, sends records to the clients that are scheduled for that tick.
 async fn turn(shared: &Shared) {
-    let mut wheel: Wheel<Arc<Reader>> = Wheel::new(WHEEL_SLOTS);
+    let mut scheduled: BTreeMap<u64, Vec<Arc<Reader>>> = BTreeMap::new();
     let mut ticks = interval(shared.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let (mut due, mut scratch) = (Vec::new(), Scratch::default());
     loop {
         ticks.tick().await;
         let tick = shared.now().0 / shared.tick.as_millis() as u64;
-        wheel.turn(tick, &mut due);
+        due.extend(scheduled.extract_if(..=tick, |_, _| true).flat_map(|(_, readers)| readers));
         due.append(&mut shared.fresh.lock());
         for (count, reader) in due.drain(..).enumerate() {
             if let Some(moment) = advance(shared, &reader, &mut scratch) {
-                wheel.put(shared.tick_of(moment), reader);
+                scheduled.entry(shared.tick_of(moment).min(tick + MAX_WAIT_TICKS)).or_default().push(reader);
             }
             // Yield regularly. Otherwise a tick that serves many clients would delay the tasks that detect disconnects.
             if count % 128 == 127 {

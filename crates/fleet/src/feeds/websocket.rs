@@ -1,7 +1,12 @@
 //! The subset of WebSocket (RFC 6455) that the feed server needs: accepting the handshake, reading short frames, and
 //! writing frames. Writing is deterministic, so a partly sent frame can be generated again and resumed at any byte.
 
-use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use std::io::Cursor;
+
+use tokio_tungstenite::tungstenite::{
+    handshake::derive_accept_key,
+    protocol::frame::{FrameHeader, coding::OpCode},
+};
 
 /// Maximum size in bytes of a frame from a client. Clients only send hello, ping and close frames, which are short.
 const MAX_READER_FRAME_BYTES: u64 = 16 * 1024;
@@ -52,34 +57,22 @@ impl Frames {
 
 /// Parses the frame at the start of `bytes` and returns it with its total length, or `None` if it is incomplete.
 fn parse(bytes: &[u8]) -> Result<Option<(Option<ReaderMessage>, usize)>, InvalidFrame> {
-    let [first, second, rest @ ..] = bytes else { return Ok(None) };
-    let (masked, is_final) = (second & 0x80 != 0, first & 0x80 != 0);
-    if !masked || !is_final {
+    let mut cursor = Cursor::new(bytes);
+    let Some((header, length)) = FrameHeader::parse(&mut cursor).map_err(|_| InvalidFrame)? else { return Ok(None) };
+    let (Some(mask), true, ..=MAX_READER_FRAME_BYTES) = (header.mask, header.is_final, length) else {
         return Err(InvalidFrame);
-    }
-    let (length, rest) = match second & 0x7f {
-        126 if rest.len() < 2 => return Ok(None),
-        126 => (u64::from(u16::from_be_bytes([rest[0], rest[1]])), &rest[2..]),
-        127 => return Err(InvalidFrame),
-        short => (u64::from(short), rest),
     };
-    if length > MAX_READER_FRAME_BYTES {
-        return Err(InvalidFrame);
-    }
-    let length = length as usize;
-    if rest.len() < 4 + length {
-        return Ok(None);
-    }
-    let (mask, body) = rest.split_at(4);
-    let body: Vec<u8> = body[..length].iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask).collect();
-    let message = match first & 0x0f {
+    let place = cursor.position() as usize..(cursor.position() + length) as usize;
+    let Some(body) = bytes.get(place.clone()) else { return Ok(None) };
+    let body: Vec<u8> = body.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask).collect();
+    let message = match u8::from(header.opcode) {
         TEXT => Some(ReaderMessage::Text(body)),
         PING => Some(ReaderMessage::Ping(body)),
         CLOSE => Some(ReaderMessage::Close),
         PONG => None,
         _ => return Err(InvalidFrame),
     };
-    Ok(Some((message, bytes.len() - rest.len() + 4 + length)))
+    Ok(Some((message, place.end)))
 }
 
 /// Appends a complete text frame whose payload is written by `body`.
@@ -96,22 +89,10 @@ pub(super) fn pong(body: &[u8]) -> Vec<u8> {
 
 fn frame(opcode: u8, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    // Start with the two-byte header, which is enough for nearly every record. For a longer record, the extended length
-    // field is inserted afterwards.
-    out.extend_from_slice(&[0x80 | opcode, 0]);
     body(out);
-    let length = out.len() - start - 2;
-    let extended: Vec<u8> = match length {
-        0..=125 => Vec::new(),
-        126..=0xffff => (length as u16).to_be_bytes().to_vec(),
-        _ => (length as u64).to_be_bytes().to_vec(),
-    };
-    out[start + 1] = match extended.len() {
-        0 => length as u8,
-        2 => 126,
-        _ => 127,
-    };
-    out.splice(start + 2..start + 2, extended);
+    let (header, length) = (FrameHeader { opcode: OpCode::from(opcode), ..FrameHeader::default() }, out.len() - start);
+    header.format(length as u64, out).expect("writing to memory cannot fail");
+    out[start..].rotate_left(length);
 }
 
 /// Builds the response to an opening handshake, or returns `None` if `request` is not a handshake.
@@ -167,8 +148,8 @@ mod tests {
     #[test]
     fn an_unmasked_or_huge_frame_is_refused() {
         assert_eq!(Frames::default().take(&[0x81, 1, b'x']), Err(InvalidFrame));
-        assert_eq!(Frames::default().take(&[0x81, 0xff, 0, 0, 0, 0, 1, 0, 0, 0]), Err(InvalidFrame));
-        assert_eq!(Frames::default().take(&[0x81, 0xfe, 0xff, 0xff]), Err(InvalidFrame));
+        assert_eq!(Frames::default().take(&[0x81, 0xff, 0, 0, 0, 0, 1, 0, 0, 0, 1, 2, 3, 4]), Err(InvalidFrame));
+        assert_eq!(Frames::default().take(&[0x81, 0xfe, 0xff, 0xff, 1, 2, 3, 4]), Err(InvalidFrame));
     }
 
     #[test]

@@ -143,18 +143,10 @@ impl Screen<'_> {
 
 /// Wraps long lines onto indented continuation lines, because a truncated remedy is useless.
 fn wrapped(lines: Vec<Line>, width: usize) -> Vec<Line> {
-    let mut all = Vec::new();
-    for (tone, text) in lines {
-        let mut line = String::new();
-        for word in text.split_inclusive(' ') {
-            if line.chars().chain(word.trim_end().chars()).count() > width && !line.trim().is_empty() {
-                all.push((tone, std::mem::replace(&mut line, " ".repeat(8))));
-            }
-            line.push_str(word);
-        }
-        all.push((tone, line));
-    }
-    all
+    let options = show::wrapping(width).subsequent_indent("        ");
+    let wrap =
+        |(tone, text): &Line| Vec::from_iter(textwrap::wrap(text, &options).iter().map(|it| (*tone, it.to_string())));
+    lines.iter().flat_map(wrap).collect()
 }
 
 /// Truncates `lines` to `limit` lines, of which the last says how many were left out.
