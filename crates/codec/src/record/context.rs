@@ -242,10 +242,6 @@ impl Rejected {
         }
         let mut context = context.unwrap_or_default();
         context.has_hidden_secrets = true;
-        if self.stage == RejectionStage::Table {
-            // Release 0.4.0 would replay a row that has no original, including its masks.
-            context.original.get_or_insert_with(|| String::from_utf8_lossy(&raw).into());
-        }
         self.length = self.length - self.raw.len() as u64 + raw.len() as u64;
         (self.raw, self.context) = (raw.into(), Some(context));
         true

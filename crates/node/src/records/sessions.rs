@@ -9,10 +9,7 @@ use tenure_control::{
     fitness::SelfCheck,
     store_entry::Node,
 };
-use tenure_document::{
-    features::Features,
-    id::{NodeName, SessionId},
-};
+use tenure_document::id::{NodeName, SessionId};
 use tenure_store::{Committed, Guard, LeaseId, Revision, Snapshot, Store, Txn, Unavailable};
 
 use super::{KeyKind, decode, encode, keys, snapshot::record, store_revision};
@@ -142,13 +139,8 @@ pub async fn mark_leaving(
 ///
 /// It succeeds only if the node's store entry has not
 /// changed since `seen` was read.
-pub fn put_self_check(
-    name: &NodeName,
-    seen: &Stored<Arc<Node>>,
-    self_check: Option<SelfCheck>,
-    features: Features,
-) -> Txn {
-    let (key, record) = (keys::node(name), Node { self_check, features, ..Node::clone(&seen.value) });
+pub fn put_self_check(name: &NodeName, seen: &Stored<Arc<Node>>, self_check: Option<SelfCheck>) -> Txn {
+    let (key, record) = (keys::node(name), Node { self_check, ..Node::clone(&seen.value) });
     let unchanged = Guard::Unchanged(key.clone(), store_revision(seen.modified));
     Txn::new().guard(unchanged).put_leased(key, encode(&record), LeaseId(record.lease))
 }

@@ -312,12 +312,8 @@ impl Rounds {
         let FitnessChecks { me, record, world, store, results, node, .. } = &self.parts;
         let self_check = results.borrow().clone().map(|checks| node.track_record.lock().added_to(checks, world.now()));
         let own = cluster.nodes.get(me).filter(|node| node.value.holder == record.holder);
-        // A server of an older release drops the features when it rewrites the entry, for example to clear a suspicion.
-        if let Some(own) = own.filter(|own| own.value.self_check != self_check || own.value.features != record.features)
-        {
-            drop(
-                calls::commit(&**world, &**store, sessions::put_self_check(me, own, self_check, record.features)).await,
-            );
+        if let Some(own) = own.filter(|own| own.value.self_check != self_check) {
+            drop(calls::commit(&**world, &**store, sessions::put_self_check(me, own, self_check)).await);
         }
     }
 }

@@ -1,8 +1,7 @@
 //! Validates a column's `type`. The type is inserted into a `CREATE TABLE` statement as written, so it must not be able
 //! to inject SQL beyond the column definition.
 
-/// Maximum length of a column type, in bytes. This keeps documents compatible with release 0.2.0, which rejects longer
-/// types.
+/// Maximum length of a column type, in bytes.
 const MAX_LENGTH: usize = 63;
 
 /// SQL keywords that a column type must not contain. They start an expression, refer to another table, or make SQLite

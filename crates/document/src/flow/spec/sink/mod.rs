@@ -36,7 +36,7 @@ pub use self::{
 use super::{ConnectorInfo, Secret, connector::connector_enum};
 
 /// The sinks that only run on a node that states the [cargo feature](crate::features) of the same name. `mongodb` is
-/// not listed, because nodes of release 0.4.0 can have it without stating it.
+/// not listed, because nodes of release 0.5.0 can have it without stating it.
 pub(crate) const SINK_FEATURES: &[&str] = &[MySqlSink::INFO.key, S3Sink::INFO.key];
 
 connector_enum! {
