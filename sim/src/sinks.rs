@@ -25,7 +25,10 @@ use tenure_document::{
     moment::Rng,
     token::{Holder, Token},
 };
-use tenure_flow_rules::grant::{Grant, Permit};
+use tenure_flow_rules::{
+    grant::{Grant, Permit},
+    packing::Packer,
+};
 use tenure_pipeline::{
     committer::{
         BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,
@@ -35,7 +38,6 @@ use tenure_pipeline::{
     sink::{ClaimError, Claimed, FenceStates, FlowSink, Pacing, SinkOpener, Written, archive::Archive, ledger::Ledger},
     world::World,
 };
-use tenure_sink_rules::packing::Packer;
 use tokio::sync::{mpsc, oneshot};
 
 use self::archive::{SimArchive, SimGapTable, row_id};

@@ -10,6 +10,7 @@
 //! 4. [`backlog`], [`continuity`], [`gap`]: how a live feed is kept complete, and how interruptions are recorded;
 //!    [`backfill`]: how gaps are filled from a feed's history.
 //! 5. [`vitals`]: whether a flow is storing rows, and if not, why; [`problems`]: the set of everything that is wrong.
+//! 6. [`files`], [`packing`]: the commit protocols of the `s3` sink and of packed commits.
 
 pub mod attempts;
 pub mod backfill;
@@ -19,9 +20,11 @@ pub mod checkpoint;
 pub mod continuity;
 pub mod fence_load;
 pub mod file_pace;
+pub mod files;
 pub mod gap;
 pub mod grant;
 pub mod last_commit;
+pub mod packing;
 pub mod problems;
 pub mod reads;
 pub mod scope;

@@ -1,4 +1,4 @@
-//! A model of a flow whose batches are files in an object store. The decisions come from [`tenure_sink_rules::files`].
+//! A model of a flow whose batches are files in an object store. The decisions come from [`tenure_flow_rules::files`].
 //!
 //! Several holders run at the same time, and each can freeze between any two requests. A commit can arrive late or
 //! twice, and its response can be lost. A loader removes files at any time. Each batch has one row and one rejected
@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, fmt};
 
 use stateright::{Model, Property};
 use tenure_document::token::{Holder, Token};
-use tenure_sink_rules::files::{FileClaim, FileCommit, FileFormat, RejectedPart};
+use tenure_flow_rules::files::{FileClaim, FileCommit, FileFormat, RejectedPart};
 
 use self::holder::HolderStage;
 use crate::explore::Story;

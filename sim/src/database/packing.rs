@@ -1,4 +1,4 @@
-//! The tables of packed commits, and the effects of their trigger and their function. See [`tenure_sink_rules::packing`].
+//! The tables of packed commits, and the effects of their trigger and their function. See [`tenure_flow_rules::packing`].
 //!
 //! A fence row here is a row of the view `tenure_flow_progress`, so folding is not simulated. A transaction locks the
 //! rows of its flows, in place of the writer's advisory lock.

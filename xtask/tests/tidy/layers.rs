@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// The crates that hold only decision logic.
-const PURE_CRATES: [&str; 5] = ["control", "director-rules", "document", "flow-rules", "sink-rules"];
+const PURE_CRATES: [&str; 4] = ["control", "director-rules", "document", "flow-rules"];
 /// Pure rules in a crate that also does I/O.
 const BROKER_RULES: &str = "crates/sources/src/broker_rules/";
 
@@ -31,7 +31,6 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
     for (name, expected, why) in [
         ("document", "", "every other crate may use the documents"),
         ("flow-rules", "document", "a running flow does not depend on its cluster"),
-        ("sink-rules", "document flow-rules", "the protocol model uses these rules without the sinks"),
         ("director-rules", "document", "a director works without a cluster"),
         ("control", "document flow-rules", "a change to a connector or to the directors must not rebuild the planner"),
         ("store", "", "the store must be testable on its own"),
@@ -49,12 +48,12 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
         ),
         (
             "sinks",
-            "aws codec document flow-rules net pipeline postgres sink-rules system",
+            "aws codec document flow-rules net pipeline postgres system",
             "a sink uses neither a source nor the store",
         ),
         (
             "lists",
-            "aws codec document flow-rules formats net pipeline postgres sink-rules sinks sources system",
+            "aws codec document flow-rules formats net pipeline postgres sinks sources system",
             "a list's reader does not use the store",
         ),
         (

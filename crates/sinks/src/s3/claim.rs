@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 use tenure_document::flow::{Reason, reason::Code, spec::FileLayout};
-use tenure_flow_rules::{gap::SinkTime, grant::Grant};
+use tenure_flow_rules::{
+    files::{FileClaim, FileCommit, FileFormat::FenceInState, StagedFile},
+    gap::SinkTime,
+    grant::Grant,
+};
 use tenure_pipeline::sink::ClaimError::{self, Failed, Higher};
-use tenure_sink_rules::files::{FileClaim, FileCommit, FileFormat::FenceInState, StagedFile};
 
 use super::{handle::FlowFiles, log::FileLog, store::ObjectVersion};
 

@@ -2,11 +2,11 @@
 
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::{
+    files::{FileCommit, StagedFile},
     gap::{LossCause, RecordLoss},
     grant::Grant,
 };
 use tenure_pipeline::loss::LossReport;
-use tenure_sink_rules::files::{FileCommit, StagedFile};
 use tracing::warn;
 
 use super::handle::FlowFiles;

@@ -21,8 +21,8 @@ use tenure_document::flow::{
     reason::Code,
     spec::{ParquetType, S3Sink},
 };
+use tenure_flow_rules::files::{FileCommit, FileFormat};
 use tenure_pipeline::committer::RejectedRow;
-use tenure_sink_rules::files::{FileCommit, FileFormat};
 
 use super::column::{ColumnValues, field, precision};
 use crate::convert::round::{Precision, with_rounded};

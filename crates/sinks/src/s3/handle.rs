@@ -15,11 +15,11 @@ use tenure_document::{
     moment::Moment,
 };
 use tenure_flow_rules::{
+    files::{FileClaim, FileCommit},
     gap::FenceBefore,
     grant::{Grant, Permit, Validity},
 };
 use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger, position_scope};
-use tenure_sink_rules::files::{FileClaim, FileCommit};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::{

@@ -8,8 +8,10 @@ use tenure_document::{
     },
     id::FlowId,
 };
-use tenure_flow_rules::gap::SinkTime;
-use tenure_sink_rules::files::{FileCommit, FileFormat, StagedFile};
+use tenure_flow_rules::{
+    files::{FileCommit, FileFormat, StagedFile},
+    gap::SinkTime,
+};
 use time::UtcDateTime;
 
 use super::{

@@ -1,4 +1,4 @@
-//! The sink that writes Parquet files to S3. [`tenure_sink_rules::files`] describes the protocol.
+//! The sink that writes Parquet files to S3. [`tenure_flow_rules::files`] describes the protocol.
 
 mod archive;
 mod claim;

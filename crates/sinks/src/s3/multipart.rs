@@ -6,7 +6,7 @@ use object_store::{
     multipart::{MultipartStore as _, PartId},
 };
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_sink_rules::files::StagedFile;
+use tenure_flow_rules::files::StagedFile;
 
 use super::store::{ObjectStore, with_hashing};
 

@@ -20,8 +20,7 @@ use tenure_document::{
     },
     id::FlowId,
 };
-use tenure_flow_rules::gap::Gap;
-use tenure_sink_rules::files::FileCommit;
+use tenure_flow_rules::{files::FileCommit, gap::Gap};
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, Rejected, RejectedId, StoredDetails};
 use tenure_document::{flow::Reason, token::Token};
-use tenure_flow_rules::gap::SinkTime;
+use tenure_flow_rules::{
+    files::{FileCommit, RejectedPart},
+    gap::SinkTime,
+};
 use tenure_pipeline::sink::archive::StoredRejected;
-use tenure_sink_rules::files::{FileCommit, RejectedPart};
 
 use super::{log::FileLog, store::to_json};
 

@@ -10,8 +10,7 @@ use std::{
 use rusqlite::{Connection, params, params_from_iter};
 use tenure_codec::record::Rejected;
 use tenure_document::{flow::spec::S3Location, id::FlowId};
-use tenure_flow_rules::gap::Gap;
-use tenure_sink_rules::files::FileCommit;
+use tenure_flow_rules::{files::FileCommit, gap::Gap};
 use tenure_sinks::s3::S3Reader;
 
 use super::{VerifyError, queries::quoted, sqlite};

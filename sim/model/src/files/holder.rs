@@ -1,7 +1,7 @@
 //! The requests of one holder, in the order in which the `s3` sink sends them.
 
 use tenure_document::token::{Holder, Token};
-use tenure_sink_rules::files::{CommitCheck, FileClaim, FileCommit, RejectedPart, StagedFile};
+use tenure_flow_rules::files::{CommitCheck, FileClaim, FileCommit, RejectedPart, StagedFile};
 
 use super::{FileModel, FileProtocol, FileWorld, StateWrite};
 

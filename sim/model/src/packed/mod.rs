@@ -1,4 +1,4 @@
-//! A model of packed commits in PostgreSQL, with two nodes and two flows. [`tenure_sink_rules::packing`] explains the
+//! A model of packed commits in PostgreSQL, with two nodes and two flows. [`tenure_flow_rules::packing`] explains the
 //! protocol, and provides the real `Packer`. The model restates the SQL and the committer.
 //!
 //! Transactions interleave between their statements. Each statement has its own snapshot, waits for row locks and

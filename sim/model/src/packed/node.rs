@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use tenure_document::{id::FlowId, moment::Moment};
-use tenure_sink_rules::packing::{PackedBatch, Packer};
+use tenure_flow_rules::packing::{PackedBatch, Packer};
 
 use super::{
     FLOWS, NODES, PackedProtocol,

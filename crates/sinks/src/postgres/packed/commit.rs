@@ -6,12 +6,12 @@ use std::{
 };
 
 use tenure_document::id::FlowId;
+use tenure_flow_rules::packing::{BUCKETS, PackedBatch, PackedEntry, Packer};
 use tenure_pipeline::{
     committer::{Member, Nonce, Submission},
     sink::nonce_rng,
 };
 use tenure_postgres::sqlstate::{ErrorClass, error_class};
-use tenure_sink_rules::packing::{BUCKETS, PackedBatch, PackedEntry, Packer};
 use tokio::sync::MutexGuard;
 use tokio_postgres::{Error, SimpleQueryMessage, error::SqlState};
 

@@ -6,8 +6,8 @@ use std::{
     time::Duration,
 };
 
+use tenure_flow_rules::packing::{BUCKETS, FOLD_INTERVAL, RETIRE_TIMEOUT};
 use tenure_postgres::error::error_message;
-use tenure_sink_rules::packing::{BUCKETS, FOLD_INTERVAL, RETIRE_TIMEOUT};
 use tracing::debug;
 
 use crate::postgres::{

@@ -1,4 +1,4 @@
-//! The sink option `commits: packed`. [`tenure_sink_rules::packing`] explains the protocol, and the SQL files have the
+//! The sink option `commits: packed`. [`tenure_flow_rules::packing`] explains the protocol, and the SQL files have the
 //! tables and functions.
 
 mod commit;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_sink_rules::packing::Packer;
+use tenure_flow_rules::packing::Packer;
 
 use self::install::Status;
 pub(super) use self::{

@@ -1,4 +1,4 @@
--- The other functions and the triggers of `commits: packed`. `tenure_sink_rules::packing` explains the protocol.
+-- The other functions and the triggers of `commits: packed`. `tenure_flow_rules::packing` explains the protocol.
 -- This script follows `tables.sql` and `progress.sql` in one transaction, as the owner of tenure_flow_fence, and with that
 -- table's schema as the search path. The scripts can be run again.
 

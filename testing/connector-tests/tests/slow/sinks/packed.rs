@@ -72,7 +72,7 @@ async fn a_commit_leaves_the_fence_alone_and_a_fold_updates_it_later() {
     other_client.batch_execute("ROLLBACK").await.unwrap();
 
     write_each(&flow, 6..=6).await;
-    let period = tenure_sink_rules::packing::FOLD_INTERVAL;
+    let period = tenure_flow_rules::packing::FOLD_INTERVAL;
     let fold = async {
         while db.sql(both) != "6|6|6|6|f" {
             tokio::time::sleep(period / 300).await;

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 use tenure_document::token::{Holder, Token};
-use tenure_flow_rules::{
+
+use crate::{
     gap::{FenceBefore, SinkTime},
     scope::{FormerPosition, ScopeSwitch, Switched},
 };
@@ -99,11 +100,11 @@ pub struct FileClaim<'c> {
     pub token: Token,
     /// The process that claims the token.
     pub holder: Holder,
-    /// See [`Grant::origin`](tenure_flow_rules::grant::Grant::origin).
+    /// See [`Grant::origin`](crate::grant::Grant::origin).
     pub origin: u64,
     /// What the flow's position refers to, or `None` if the flow is being stopped.
     pub about: Option<&'c str>,
-    /// See [`ScopeHistory::carried`](tenure_flow_rules::scope::ScopeHistory::carried).
+    /// See [`ScopeHistory::carried`](crate::scope::ScopeHistory::carried).
     pub carried: &'c [String],
 }
 
