@@ -7,4 +7,5 @@ pub mod documents;
 pub mod feeds;
 pub mod fleet;
 pub mod lock;
+pub mod ports;
 pub mod process;

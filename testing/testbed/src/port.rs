@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 ///
 /// If all such ports are in use.
 pub fn free_address() -> SocketAddr {
-    tenure_ports::free_address().expect("a free loopback port")
+    tenure_fleet::ports::free_address().expect("a free loopback port")
 }
 
 /// Returns the port of a [`free_address`].

@@ -61,7 +61,7 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
             "codec control document flow-rules net pipeline store system",
             "the simulator provides its own engine and connectors",
         ),
-        ("fleet", "document ports system", "fleet must only run nodes as processes"),
+        ("fleet", "document system", "fleet must only run nodes as processes"),
     ] {
         assert_eq!(Vec::from_iter(crates_below(name)).join(" "), expected, "{name}: {why}");
     }

@@ -1,6 +1,6 @@
 //! Allocates loopback ports that stay free until their server has started, and while it is down.
 //!
-//! The ports are below the ephemeral range, so no outgoing connection takes them. Processes that use this crate do not
+//! The ports are below the ephemeral range, so no outgoing connection takes them. Processes that use this module do not
 //! take each other's ports either. Each process reserves a block of ports by binding a UDP socket to the first one.
 
 use std::{
