@@ -1,8 +1,10 @@
 //! Flow documents as people write them: a place for everything that is wrong, or a spec.
 
 use tenure_codec::{decoder::Decoder, record::Batch};
-use tenure_document::flow::{Document, Spec, guarantees::guarantees, spec::MAX_DOCUMENT_BYTES};
-use tenure_node::documents::{DocumentError, LoadedDocuments, from_json, split_json};
+use tenure_document::{
+    flow::{Document, Spec, guarantees::guarantees, spec::MAX_DOCUMENT_BYTES},
+    load::{DocumentError, LoadedDocuments, from_json, split_json},
+};
 
 /// Reads a text as `tenure apply FILE` does.
 pub(crate) fn flow_yaml(data: &[u8]) {

@@ -13,12 +13,9 @@ use serde::Deserialize;
 use tenure_document::{
     flow::{Spec, spec::MAX_DOCUMENT_BYTES},
     id::FlowId,
+    load::{self, MAX_DOCUMENTS},
 };
-use tenure_node::{
-    backend::{IfMatch, MAX_BODY_BYTES},
-    documents,
-    documents::MAX_DOCUMENTS,
-};
+use tenure_node::backend::{IfMatch, MAX_BODY_BYTES};
 use utoipa::IntoParams;
 
 use crate::{
@@ -113,7 +110,7 @@ async fn read_lines(mut reader: BodyReader, work: &mut BulkApply<'_>) -> Result<
 
 async fn read_array(body: Body, work: &mut BulkApply<'_>) -> Result<(), Problem> {
     let all = request::body_up_to(body, MAX_BULK_BYTES).await?;
-    for (line, text) in documents::split_json("body", request::text(&all)?).map_err(|m| Problem::bad_document(&[m]))? {
+    for (line, text) in load::split_json("body", request::text(&all)?).map_err(|m| Problem::bad_document(&[m]))? {
         work.take(line, text).await?;
     }
     Ok(())
@@ -164,9 +161,9 @@ impl<'a> BulkApply<'a> {
         // Yield regularly, because flows run on this thread too.
         tokio::task::consume_budget().await;
         let read = match text.len() {
-            ..=MAX_BODY_BYTES if self.errors < MAX_REPORTED_ERRORS => documents::from_json("body", line, text)
+            ..=MAX_BODY_BYTES if self.errors < MAX_REPORTED_ERRORS => load::from_json("body", line, text)
                 .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
-            ..=MAX_BODY_BYTES => documents::valid_json(text).ok_or_else(String::new),
+            ..=MAX_BODY_BYTES => load::valid_json(text).ok_or_else(String::new),
             length => {
                 Err(format!("line {line}: the document is too long: {length} bytes; the limit is {MAX_DOCUMENT_BYTES}"))
             }

@@ -2,11 +2,8 @@
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::Deserialize;
-use tenure_document::{catalog::RolloutGuard, id::CatalogName, parse_error::ParseError};
-use tenure_node::{
-    backend::{ApplyEffect, BackendError, Caller, CatalogChange, CatalogOptions, PruneSelection},
-    documents,
-};
+use tenure_document::{catalog::RolloutGuard, id::CatalogName, load, parse_error::ParseError};
+use tenure_node::backend::{ApplyEffect, BackendError, Caller, CatalogChange, CatalogOptions, PruneSelection};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
@@ -117,7 +114,7 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<(StatusCode, Json<CatalogOutcomeView>), Problem> {
     let bytes = request::body(body).await?;
-    let document = documents::catalog_from_json("body", request::text(&bytes)?);
+    let document = load::catalog_from_json("body", request::text(&bytes)?);
     let document =
         document.map_err(|errors| Problem::bad_document(&errors).hint("`tenure schema catalog` prints the schema"))?;
     if document.catalog != catalog_name(&name)? {

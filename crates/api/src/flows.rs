@@ -15,6 +15,7 @@ use tenure_document::{
     features::Features,
     flow::{Reason, Spec, reason::Code},
     id::{FlowId, NodeName},
+    load,
     moment::Moment,
     parse_error::ParseError,
     release::unread,
@@ -25,7 +26,6 @@ use tenure_node::{
         labels::{LabelSelector, list_items},
         position_change,
     },
-    documents,
     read_model::{ClusterSnapshot, ObservedFlow},
 };
 use utoipa::IntoParams;
@@ -209,7 +209,7 @@ pub(crate) async fn put(
     let id = flow_id(&id)?;
     let only_if = precondition(&headers)?;
     let bytes = request::body(body).await?;
-    let spec = documents::from_json("body", 1, request::text(&bytes)?).map_err(|m| Problem::bad_document(&m))?;
+    let spec = load::from_json("body", 1, request::text(&bytes)?).map_err(|m| Problem::bad_document(&m))?;
     if spec.id != id {
         let detail = format!("the flow ID is {id} in the path but {} in the document", spec.id);
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));

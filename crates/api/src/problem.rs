@@ -8,7 +8,8 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::{Deserialize, Serialize};
-use tenure_node::{backend::BackendError, documents::DocumentError};
+use tenure_document::load::DocumentError;
+use tenure_node::backend::BackendError;
 use utoipa::ToSchema;
 
 /// An API error. It is boxed to keep the `Result` of every handler small.

@@ -5,7 +5,6 @@ pub mod conversion;
 pub mod dates;
 pub mod decoder;
 pub mod stored_error;
-pub mod list;
 pub mod numbers;
 pub mod prefetch;
 pub mod record;

@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::Arc};
 
 use serde::de::DeserializeOwned;
-use tenure_node::documents::{
+use tenure_document::load::{
     diagnosis,
     location::{LineColumn, LocatedError},
     tree::{TreeKey, TreeNode, Value},

@@ -23,7 +23,8 @@ use parking_lot::Mutex;
 use tenure_api::problem::Problem;
 use tenure_config::TrustedIssuer;
 use tenure_control::control_plane::registry::{ControlPlaneRegistry, Requester, TokenKeys};
-use tenure_system::{percent, secret::is_same};
+use tenure_document::percent;
+use tenure_system::secret::is_same;
 use tracing::warn;
 
 use self::remote_keys::RemoteKeys;

@@ -15,8 +15,9 @@ use tenure_control::transfer::{
     address::RemoteAddress,
     rules::{Denial, NewTransfer, Signal, Verb},
 };
+use tenure_document::percent;
 use tenure_node::backend::{SignalError, SignalOutcome};
-use tenure_system::{percent, secret::is_same};
+use tenure_system::secret::is_same;
 use tracing::{info, warn};
 
 use crate::{

@@ -6,8 +6,10 @@ use axum::http::HeaderName;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_config::DpsConfig;
 use tenure_control::transfer::address::RemoteAddress;
-use tenure_document::flow::spec::{BodyLayout, HttpSink, HttpSource, S3Read, S3Write, Secret, Text};
-use tenure_system::percent;
+use tenure_document::{
+    flow::spec::{BodyLayout, HttpSink, HttpSource, S3Read, S3Write, Secret, Text},
+    percent,
+};
 use url::{Position, Url};
 
 use crate::{

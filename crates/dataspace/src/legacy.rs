@@ -16,7 +16,7 @@ use tenure_control::transfer::{
     profile::TransferDirection,
     rules::{NewTransfer, Signal, Verb},
 };
-use tenure_system::percent;
+use tenure_document::percent;
 
 use crate::{
     auth::Caller,

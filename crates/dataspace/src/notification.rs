@@ -7,8 +7,7 @@ use tenure_control::transfer::{
     TransferApi,
     notifications::{Notification, TransferEvent},
 };
-use tenure_document::flow::reason::Code;
-use tenure_system::percent;
+use tenure_document::{flow::reason::Code, percent};
 
 use crate::{message::status, own_endpoint::OwnEndpoint};
 

@@ -14,9 +14,9 @@ use tenure_control::transfer::{
     gateway::Participants,
     renewal::{RefreshRequest, RenewalError, RenewedToken, TokenSecrets},
 };
-use tenure_document::flow::spec::Secret;
+use tenure_document::{flow::spec::Secret, percent};
 use tenure_net::oauth2::issued_token;
-use tenure_system::{percent, secret};
+use tenure_system::secret;
 
 use crate::{client::BoundedClient, own_key::OwnKey, tokens};
 

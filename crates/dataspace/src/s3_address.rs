@@ -2,8 +2,10 @@
 
 use serde_json::Value;
 use tenure_aws::object_read::bucket_url;
-use tenure_document::flow::spec::{S3Keys, Secret, is_s3_object_name, is_s3_region};
-use tenure_system::percent;
+use tenure_document::{
+    flow::spec::{S3Keys, Secret, is_s3_object_name, is_s3_region},
+    percent,
+};
 use url::Url;
 
 use crate::message::{Message, local};

@@ -5,16 +5,20 @@
 //!
 //! 1. [`id`], [`token`], [`moment`]: the basic types.
 //! 2. [`flow`]: flow documents, their guarantees, and the reasons that a flow reports.
-//! 3. [`catalog`]: the document that turns a list of feeds into flows.
+//! 3. [`catalog`]: the document that turns a list of feeds into flows; [`list`]: the rows of such a list.
 //! 4. [`features`], [`release`]: which nodes can run a document.
+//! 5. [`load`]: parses documents, and reports each error with its location.
 
 pub mod base_url;
 pub mod catalog;
 pub mod features;
 pub mod flow;
 pub mod id;
+pub mod list;
+pub mod load;
 pub mod moment;
 pub mod parse_error;
+pub mod percent;
 pub mod release;
 pub mod sharing;
 pub mod text;

@@ -19,6 +19,7 @@ use tenure_control::{
 use tenure_dataspace::{ControlPlanes, DataPlanePorts};
 use tenure_document::{
     features::Features,
+    load::LoadedDocuments,
     moment::{Moment, Rng},
     token::Holder,
 };
@@ -27,13 +28,12 @@ use tenure_lists::RowSources;
 use tenure_node::{
     builder::{ConnectorContext, NodeBuilder, RunningNode, ServerParts},
     calendar::Calendar,
-    documents::LoadedDocuments,
     read_model::ReadModel,
     records::{keys, lineage, sealing::WrappingKeys},
     runtime::{
         backend::ServerBackend,
-        clock, critical_task,
-        critical_task::Process,
+        clock,
+        critical_task::{self, Process},
         failure_detector::Neighbours,
         first_documents, losses,
         metrics::{Metered, Metrics},

@@ -4,7 +4,8 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tenure_config::Config;
-use tenure_node::{documents::LoadedDocuments, runtime::critical_task};
+use tenure_document::load::LoadedDocuments;
+use tenure_node::runtime::critical_task;
 use tenure_system::{descriptors::raise_limit, error::StartError, signals::Signals, stderr};
 use tokio::runtime::{Handle, Runtime};
 use tracing::{Level, warn};

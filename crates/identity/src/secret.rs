@@ -11,7 +11,7 @@ use crate::derive::derive;
 
 /// The environment variable that holds the secret. There is no flag for it, because every user on a machine can read a
 /// process's arguments.
-pub const VARIABLE: &str = secret::CLUSTER_VARIABLE;
+pub const VARIABLE: &str = tenure_document::load::CLUSTER_VARIABLE;
 /// Minimum length of a secret. It must be long, because any client can obtain a certificate derived from the secret and
 /// then use it to test guesses offline.
 const MIN_SECRET_LENGTH: usize = 32;

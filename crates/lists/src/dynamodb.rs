@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tenure_aws::{AwsRejection, AwsRejectionKind, DynamoDb, Error, Provider};
-use tenure_codec::list::RowList;
-use tenure_document::catalog::{DynamoDbRows, ListError};
+use tenure_document::{
+    catalog::{DynamoDbRows, ListError},
+    list::RowList,
+};
 
 /// Timeout for fetching one page of up to 1 MB.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(15);

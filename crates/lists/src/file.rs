@@ -6,8 +6,10 @@ use std::{
     path::Path,
 };
 
-use tenure_codec::list::{MAX_LIST_BYTES, RowList, check_length, text};
-use tenure_document::catalog::{FileRows, ListError};
+use tenure_document::{
+    catalog::{FileRows, ListError},
+    list::{MAX_LIST_BYTES, RowList, check_length, text},
+};
 use tenure_system::secret;
 
 use crate::offload::blocking;

@@ -4,8 +4,10 @@ use hyper::{
     Request, StatusCode,
     header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
 };
-use tenure_codec::list::{RowList, check_length, text};
-use tenure_document::catalog::{HttpRows, ListError, RowFormat};
+use tenure_document::{
+    catalog::{HttpRows, ListError, RowFormat},
+    list::{RowList, check_length, text},
+};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, RequestBody, Route, charset, content_coding},
     reach::Reach,

@@ -16,8 +16,10 @@ mod postgres;
 
 use futures_util::future::BoxFuture;
 use tenure_aws::Provider;
-use tenure_codec::list::{MAX_LIST_BYTES, RowList, text::parse};
-use tenure_document::catalog::{ListError, RowFormat, RowSource};
+use tenure_document::{
+    catalog::{ListError, RowFormat, RowSource},
+    list::{MAX_LIST_BYTES, RowList, text::parse},
+};
 use tenure_net::http::HttpClient;
 use tenure_pipeline::row_reader::RowReader;
 use tenure_sources::exec::ExecList;

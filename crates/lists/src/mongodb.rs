@@ -10,8 +10,10 @@ use mongodb::{
     error::Error,
 };
 use serde_json::Value;
-use tenure_codec::list::RowList;
-use tenure_document::catalog::{ListError, MongoDbRows};
+use tenure_document::{
+    catalog::{ListError, MongoDbRows},
+    list::RowList,
+};
 use tenure_sinks::mongodb::{error_message, parse_url};
 
 use crate::offload::resolved;

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use mysql_async::consts::ColumnType;
 use serde_json::{Value, value::RawValue};
-use tenure_codec::list::RowList;
-use tenure_document::catalog::{ListError, MySqlRows};
+use tenure_document::{
+    catalog::{ListError, MySqlRows},
+    list::RowList,
+};
 use tenure_sinks::mysql::{MySqlReader, MySqlRow};
 
 /// Timeout for the query. It is shorter than the timeout for reading a catalog, so that no query is left running.

@@ -5,10 +5,10 @@ use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
 use serde_json::value::RawValue;
-use tenure_codec::list::RowList;
 use tenure_document::{
     catalog::{ListError, PostgresRows},
     flow::spec::Secret,
+    list::RowList,
 };
 use tenure_sinks::postgres::Inspection;
 use tokio_postgres::types::Type;

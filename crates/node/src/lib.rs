@@ -8,7 +8,6 @@ pub mod backend;
 pub mod builder;
 pub mod calendar;
 pub mod changes;
-pub mod documents;
 pub mod events;
 pub mod metric_labels;
 pub mod parcels;

@@ -1,8 +1,10 @@
 //! The contract for reading the rows of a catalog.
 
 use futures_util::future::BoxFuture;
-use tenure_codec::list::RowList;
-use tenure_document::catalog::{ListError, RowSource};
+use tenure_document::{
+    catalog::{ListError, RowSource},
+    list::RowList,
+};
 
 /// Reads the rows of a catalog. It is implemented for the real sources and by the simulator.
 pub trait RowReader: Send + Sync {

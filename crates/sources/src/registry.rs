@@ -13,14 +13,16 @@ use hyper::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tenure_codec::conversion::{Converter, SchemaFormat};
-use tenure_document::flow::{Reason, Spec, reason::Code, spec::KafkaSource};
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code, spec::KafkaSource},
+    percent,
+};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, Repeatable, RequestBody, Route, Timeouts, header_map},
     reach::Reach,
     tls::Files,
 };
 use tenure_pipeline::source::SourceSecrets;
-use tenure_system::percent;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The registry's error code for an ID that it does not have.

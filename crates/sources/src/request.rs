@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 
 use hyper::{Uri, http::uri::InvalidUri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use tenure_document::flow::{
-    Reason,
-    reason::Code,
-    spec::{Document, ITEM_SEPARATOR, Param, Text, fill, leading, placeholders, server_part},
+use tenure_document::{
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{Document, ITEM_SEPARATOR, Param, Text, fill, leading, placeholders, server_part},
+    },
+    percent,
 };
 use tenure_net::http::shown;
 use tenure_pipeline::source::SourceSecrets;
-use tenure_system::percent;
 
 use crate::placeholders::PlaceholderValues;
 

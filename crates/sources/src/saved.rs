@@ -12,10 +12,10 @@ use std::{
 
 use parking_lot::Mutex;
 use serde_json::{Value, value::RawValue};
-use tenure_codec::list::at_pointer;
 use tenure_document::{
     flow::{Document, Reason, reason::Code},
     id::FlowId,
+    list::at_pointer,
 };
 use tenure_net::redirect::Referrer;
 use tokio::time::Instant;

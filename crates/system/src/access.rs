@@ -11,12 +11,10 @@ use tenure_document::{
         reason::Code,
         spec::{HasSecrets, Secret, Sink},
     },
+    percent,
 };
 
-use crate::{
-    percent,
-    secret::{VARIABLE_PREFIX, variable_for_file},
-};
+use crate::secret::{VARIABLE_PREFIX, variable_for_file};
 
 /// The connection string options whose value is a file path, in lower case.
 const FILE_OPTIONS: [&str; 8] =

@@ -7,14 +7,15 @@ use std::{
 };
 
 use parking_lot::RwLock;
-use tenure_document::flow::{Reason, reason::Code, spec::Secret};
+use tenure_document::{
+    flow::{Reason, reason::Code, spec::Secret},
+    load::CLUSTER_VARIABLE,
+};
 
 use crate::{bounded, encoding};
 
 /// Maximum size of a secret file. API tokens and connection strings are a few kilobytes at most.
 pub const MAX_FILE_BYTES: usize = 64 * 1024;
-/// The environment variable that holds the cluster's secret.
-pub const CLUSTER_VARIABLE: &str = "TENURE_SECRET";
 /// Precedes the name of an environment variable that is given instead of a file's path.
 pub(crate) const VARIABLE_PREFIX: &str = "env:";
 

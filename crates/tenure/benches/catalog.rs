@@ -11,7 +11,7 @@ mod support;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tenure_codec::list::MAX_LIST_ROWS;
+use tenure_document::list::MAX_LIST_ROWS;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::setting;
 

@@ -314,8 +314,7 @@ fn position_column(spec: &Spec) -> Option<&str> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use tenure_document::flow::spec::Secret;
-    use tenure_node::documents::LoadedDocuments;
+    use tenure_document::{flow::spec::Secret, load::LoadedDocuments};
 
     use super::*;
 

@@ -10,10 +10,10 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use tenure_codec::list::RowList;
 use tenure_document::{
     catalog::{ListError, RowSource},
     id::{FlowId, NodeName},
+    list::RowList,
     moment::Rng,
 };
 use tenure_pipeline::row_reader::RowReader;

@@ -28,7 +28,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("flow-rules/src/gap/backfill.rs", &["stored_detail", "with_stored_progress"]),
     ("flow-rules/src/vitals.rs", &["parse_legacy_silence"]),
     // The library or the server offers no code.
-    ("node/src/documents/diagnosis.rs", &["explain_untagged"]),
+    ("document/src/load/diagnosis.rs", &["explain_untagged"]),
     ("sinks/src/mongodb/error.rs", &["error_message", "is_incompatible", "no_primary"]),
     ("sources/src/nats/connection.rs", &["is_login_error"]),
     ("system/src/stderr.rs", &["is_driver_cancellation"]),
@@ -38,7 +38,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("sinks/src/postgres/shape.rs", &["changed"]),
     // These look for a name, not for a phrase, and only to avoid redundant output.
     ("cli/src/commands/failure.rs", &["about"]),
-    ("node/src/documents/recovery.rs", &["may_explain"]),
+    ("document/src/load/recovery.rs", &["may_explain"]),
     ("store-embedded/src/discovery.rs", &["format_errors"]),
     ("store-embedded/src/remote.rs", &["try_each_server"]),
 ];

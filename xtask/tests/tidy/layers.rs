@@ -94,6 +94,7 @@ fn a_change_to_the_planner_does_not_rebuild_the_data_path_or_the_connectors() {
 fn the_pure_crates_have_no_runtime_clock_socket_or_rng_dependency() {
     let allowed: BTreeSet<String> = [
         "cel",
+        "csv-core",
         "encoding_rs",
         "indexmap",
         "jiff",
@@ -101,7 +102,9 @@ fn the_pure_crates_have_no_runtime_clock_socket_or_rng_dependency() {
         "regex-syntax",
         "schemars",
         "serde",
+        "serde-saphyr",
         "serde_json",
+        "strsim",
         "tenure-backoff",
         "thiserror",
     ]

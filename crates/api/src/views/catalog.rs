@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tenure_control::{
-    catalog::{BadRow, CatalogStatus, HarmedFlows, HeldFlows},
+    catalog::{CatalogStatus, HarmedFlows, HeldFlows},
     flow_status::State,
 };
 use tenure_document::{
+    catalog::BadRow,
     flow::spec::HasSecrets,
     id::{CatalogName, FlowId},
     moment::Moment,

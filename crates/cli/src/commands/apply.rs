@@ -11,7 +11,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::{Method, header::CONTENT_TYPE};
 use serde::Serialize;
 use tenure_api::views::{ApplyView, CatalogLine, CatalogPage, OutcomeView, PositionChangeView, ReachedView};
-use tenure_node::documents::{LoadedDocuments, LoadedFlow};
+use tenure_document::load::{LoadedDocuments, LoadedFlow};
+use tenure_system::document_files;
 
 use super::{
     catalog,
@@ -102,7 +103,7 @@ impl ApplyResult {
 
 impl Apply {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let all = LoadedDocuments::from_paths(&self.files)?;
+        let all = document_files::read(&self.files)?;
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }

@@ -16,8 +16,8 @@ use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
 use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PositionChangeView};
-use tenure_document::catalog::CatalogDocument;
-use tenure_node::documents::{LoadedDocuments, SampleFlow};
+use tenure_document::{catalog::CatalogDocument, load::SampleFlow};
+use tenure_system::document_files;
 
 pub(super) use self::rollout::RolloutOptions;
 use super::{
@@ -190,7 +190,7 @@ impl Catalog {
 }
 
 async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
-    let all = LoadedDocuments::from_paths(files)?;
+    let all = document_files::read(files)?;
     if !all.errors.is_empty() {
         return Err(Failure::Documents(all.errors));
     }

@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use serde_json::json;
-use tenure_node::documents::LoadedDocuments;
+use tenure_system::document_files;
 
 use super::{failure::Failure, files::Files, format::Format, machines, show, wording};
 
@@ -22,7 +22,7 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn run(&self, format: Format) -> Result<(), Failure> {
-        let all = LoadedDocuments::from_paths(&self.files.all())?;
+        let all = document_files::read(&self.files.all())?;
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }

@@ -1,6 +1,6 @@
 //! Recognises credentials that are written in a URL, so that `tenure try` and `tenure init` do not print them.
 
-use tenure_system::percent;
+use tenure_document::percent;
 
 /// Parts of the names of query parameters and headers that hold credentials.
 const SENSITIVE_WORDS: [&str; 12] =

@@ -19,7 +19,7 @@ use tenure_document::flow::{
     spec::{Position, PositionOrder, PositionStore},
 };
 use tenure_flow_rules::survival::Survival;
-use tenure_node::documents::LoadedDocuments;
+use tenure_system::document_files;
 
 use super::{ClientOptions, failure::Failure, files::Files, format::Format, show};
 
@@ -60,7 +60,7 @@ impl Explain {
         if self.reasons {
             return reasons(format);
         }
-        let all = LoadedDocuments::from_paths(&self.files.all())?;
+        let all = document_files::read(&self.files.all())?;
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }
@@ -353,6 +353,8 @@ fn source_notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use tenure_document::load::LoadedDocuments;
+
     use super::*;
 
     fn explained(sink: &str, codec: &str, source: &str, rest: &str) -> Explanation {

@@ -9,8 +9,10 @@ use std::{
 use owo_colors::OwoColorize;
 use serde_json::json;
 use tenure_api::problem::Problem;
-use tenure_document::text::{printable_json, printable_lines};
-use tenure_node::documents::DocumentError;
+use tenure_document::{
+    load::DocumentError,
+    text::{printable_json, printable_lines},
+};
 
 use super::format::Format;
 

@@ -18,8 +18,7 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
-use tenure_document::{flow::spec::Span, id::FlowId};
-use tenure_node::documents::LoadedDocuments;
+use tenure_document::{flow::spec::Span, id::FlowId, load::LoadedDocuments};
 
 use self::{delimited::Delimited, document::Polling, origin::Origin, sample::Sample, shape::Shape};
 use super::{

@@ -4,11 +4,13 @@
 use std::net::SocketAddr;
 
 use tenure_api::views::{NodePage, NodeView};
-use tenure_document::flow::{
-    Spec,
-    spec::{ONE_MACHINE, Sink},
+use tenure_document::{
+    flow::{
+        Spec,
+        spec::{ONE_MACHINE, Sink},
+    },
+    load::LoadedFlow,
 };
-use tenure_node::documents::LoadedFlow;
 
 use super::{client::Client, failure::note};
 

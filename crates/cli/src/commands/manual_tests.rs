@@ -4,9 +4,11 @@
 use clap::error::ErrorKind;
 use tenure_api::openapi;
 use tenure_config::RawConfig;
-use tenure_document::flow::reason::{self, Code, CodeClass};
+use tenure_document::{
+    flow::reason::{self, Code, CodeClass},
+    load::{LoadedDocuments, Template},
+};
 use tenure_identity::secret::Secrets;
-use tenure_node::documents::{LoadedDocuments, Template};
 use tenure_testbed::{
     manual,
     manual::{assert_generated, examples, pages, read},

@@ -42,7 +42,7 @@ use tenure_flow_rules::{
     supervisor::Exit,
 };
 use tenure_net::transcript;
-use tenure_node::{backend::backfill_request, documents::LoadedDocuments};
+use tenure_node::backend::backfill_request;
 use tenure_pipeline::{
     pipeline,
     pipeline::{Parts, memory::MemoryBudget},
@@ -50,7 +50,7 @@ use tenure_pipeline::{
     world::World,
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
-use tenure_system::bounded;
+use tenure_system::{bounded, document_files};
 
 use self::{
     backfill::{BackfillReport, BackfillTrial},
@@ -204,7 +204,7 @@ impl Trial {
     /// Reads the documents and returns the flow to try.
     async fn flow(&self) -> Result<Spec, Failure> {
         let paths = [self.file.clone()];
-        let all = LoadedDocuments::from_paths(&paths)?;
+        let all = document_files::read(&paths)?;
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }

@@ -3,8 +3,7 @@
 use std::{io, process::ExitCode, sync::mpsc, thread, time::Duration};
 
 use tenure_config::{LogFormat, RawAdvertise, RawConfig, RawDirector};
-use tenure_node::documents::LoadedDocuments;
-use tenure_system::{error::StartError, stderr};
+use tenure_system::{document_files, error::StartError, stderr};
 use tracing::{Level, warn};
 
 use super::{
@@ -53,7 +52,7 @@ pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
         Ok(config) => config,
         Err(problems) => return Ok(reject_settings(&problems)),
     };
-    let flows = LoadedDocuments::from_paths(&config.flows)?;
+    let flows = document_files::read(&config.flows)?;
     if !flows.errors.is_empty() {
         return Err(Failure::Documents(flows.errors));
     }

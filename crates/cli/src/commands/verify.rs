@@ -11,8 +11,8 @@ use std::{collections::BTreeMap, time::Duration};
 use clap::{ArgGroup, Args};
 use tenure_api::views::{FlowLine, StateView};
 use tenure_document::flow::spec::{Database, DatabaseAddress, Secret, Span};
-use tenure_node::documents::LoadedDocuments;
 use tenure_pipeline::sink::database_at;
+use tenure_system::document_files;
 use tenure_verify::{
     databases::{OpenSink, VerifyError},
     finding::Finding,
@@ -159,7 +159,7 @@ impl Verify {
             }
             return Ok(vec![CheckedSink::bare(database, &claims)]);
         }
-        let all = LoadedDocuments::from_paths(&self.files)?;
+        let all = document_files::read(&self.files)?;
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }

@@ -1,7 +1,6 @@
 //! Warns about documents that are valid but probably do not mean what their author intended.
 
-use tenure_document::flow::Spec;
-use tenure_node::documents::LoadedFlow;
+use tenure_document::{flow::Spec, load::LoadedFlow};
 
 use super::failure::note;
 

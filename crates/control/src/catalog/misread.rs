@@ -4,9 +4,10 @@
 //! them. The same row may now give another ID or table, or fail the catalog's `where`. Its flow would then lose its
 //! position, or be removed.
 
+use tenure_document::catalog::BadRow;
 use tenure_flow_rules::scope::changes_table;
 
-use super::{BadRow, CatalogSync, Survey};
+use super::{CatalogSync, Survey};
 use crate::cluster_state::ClusterState;
 
 const WHY: &str = "held since the upgrade, because the list would remove a flow or change its table or position; if \

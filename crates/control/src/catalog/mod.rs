@@ -24,7 +24,7 @@ mod waves;
 
 pub use baseline::{ColumnValues, FlowOutput};
 pub use diff::{FieldChange, restored_fields};
-pub use listing::{BadRow, Listing};
+pub use listing::Listing;
 pub use status::{CatalogStatus, HeldFlows, MissingRow, MissingRows, PendingWave, RemovalPlan};
 pub use survey::Survey;
 pub use waves::{Activity, may_run_old_document};

@@ -3,14 +3,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tenure_document::{
-    catalog::{CatalogDocument, RemovalPolicy},
+    catalog::{BadRow, CatalogDocument, RemovalPolicy},
     id::FlowId,
     moment::Moment,
 };
 
 use super::{
-    BadRow, CatalogSync, HeldFlows, ListDigest, MIN_TOLERATED, MissingRow, MissingRows, RemovalPlan, Survey,
-    status::MAX_LISTED,
+    CatalogSync, HeldFlows, ListDigest, MIN_TOLERATED, MissingRow, MissingRows, RemovalPlan, Survey, status::MAX_LISTED,
 };
 
 /// Number of consecutive complete reads in which a row must be missing before its flow is removed. One read is not

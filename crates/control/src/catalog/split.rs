@@ -13,37 +13,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_document::{
-    catalog::ListSplit,
+    catalog::{BadRow, ListSplit, PART_MARK, as_later_part, part_id},
     flow::{
         Document,
         spec::{Param, ParamItem},
     },
-    id::{BadName, FlowId},
+    id::FlowId,
 };
 
-use super::{BadRow, CatalogSync};
+use super::CatalogSync;
 use crate::{cluster_state::ClusterState, store_entry::Flow};
 
-/// The text between a row's ID and the number of a part. The first part has just the row's ID, so that a flow keeps its
-/// position when its catalog starts to use `split`.
-const PART_MARK: &str = ".part";
 /// A higher number comes from an ID that a user has chosen. Counting on from it could use up all numbers.
 const MAX_RETIRED_NUMBER: u32 = 1_000_000_000;
-
-/// Returns the ID of a row's part. Numbers start at 1.
-///
-/// # Errors
-/// Fails if the ID is too long.
-pub fn part_id(row: &FlowId, number: u32) -> Result<FlowId, BadName> {
-    if number == 1 { Ok(row.clone()) } else { FlowId::new(&format!("{row}{PART_MARK}{number}")) }
-}
-
-/// Returns the row's ID and the part's number, if `id` has the form of any part but the first.
-pub fn as_later_part(id: &FlowId) -> Option<(FlowId, u32)> {
-    let (row, digits) = id.as_str().rsplit_once(PART_MARK)?;
-    let number = digits.parse().ok().filter(|number| *number > 1 && !digits.starts_with('0'))?;
-    Some((FlowId::new(row).ok()?, number))
-}
 
 /// Returns the ID of the row that a part belongs to.
 pub(super) fn row_of(part: &FlowId) -> FlowId {

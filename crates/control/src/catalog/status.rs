@@ -1,9 +1,12 @@
 //! The status of a catalog, which the coordinator sends to the servers. The status is never stored.
 
 use serde::{Deserialize, Serialize};
-use tenure_document::id::{CatalogName, FlowId, Revision};
+use tenure_document::{
+    catalog::BadRow,
+    id::{CatalogName, FlowId, Revision},
+};
 
-use super::{BadRow, ChangedFields, HarmedFlows, ListDigest};
+use super::{ChangedFields, HarmedFlows, ListDigest};
 
 /// Maximum number of items that a status includes in a list of invalid rows or of flows awaiting approval.
 pub(super) const MAX_LISTED: usize = 1000;

@@ -2,9 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_document::{flow::Document, id::FlowId};
+use tenure_document::{
+    catalog::{BadRow, as_later_part},
+    flow::Document,
+    id::FlowId,
+};
 
-use super::{BadRow, CatalogSync, ChangedFields, Listing, MIN_TOLERATED, Owner, split, waves::interrupts};
+use super::{CatalogSync, ChangedFields, Listing, MIN_TOLERATED, Owner, split, waves::interrupts};
 use crate::{cluster_state::ClusterState, store_entry::Flow};
 
 /// If more than one in this many catalog rows is bad, the fault probably lies in the catalog's template or source
@@ -215,7 +219,7 @@ impl Survey {
     /// True if `id` is a later part of a row whose first part has yet to be changed. If the row is no longer divided,
     /// that change gives the first part the items of this one.
     pub(super) fn awaits_first_part(&self, id: &FlowId) -> bool {
-        split::as_later_part(id).is_some_and(|(row, _)| self.changed.contains_key(&row))
+        as_later_part(id).is_some_and(|(row, _)| self.changed.contains_key(&row))
     }
 
     /// Returns the flows whose update would interrupt them, each with the document fields that change.

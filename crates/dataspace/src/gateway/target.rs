@@ -242,7 +242,7 @@ mod tests {
     /// Resolves a request's path as a server might. It decodes the path several times, may remove the parameters of the
     /// segments and merge slashes, and then follows the URL standard, which a separate library implements.
     fn resolved(path: &str, decodings: usize, strips_parameters: bool, merges_slashes: bool) -> url::Url {
-        let mut path = (0..decodings).fold(path.to_owned(), |path, _| tenure_system::percent::decoded(&path));
+        let mut path = (0..decodings).fold(path.to_owned(), |path, _| tenure_document::percent::decoded(&path));
         if strips_parameters {
             path = path.split('/').map(|it| it.split(';').next().unwrap()).collect::<Vec<_>>().join("/");
         }

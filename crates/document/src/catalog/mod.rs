@@ -1,6 +1,8 @@
 //! The catalog document, as the user writes it.
 
+mod bad_row;
 mod choice;
+mod part;
 mod placeholder;
 mod template;
 
@@ -9,7 +11,13 @@ use std::{collections::BTreeMap, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::{choice::TemplateChoice, placeholder::TemplatePiece, template::TemplateValue};
+pub use self::{
+    bad_row::BadRow,
+    choice::TemplateChoice,
+    part::{PART_MARK, as_later_part, part_id},
+    placeholder::TemplatePiece,
+    template::TemplateValue,
+};
 use crate::{
     flow::spec::{HasSecrets, NextPage, Secret, Span, SpecProblem, Values},
     id::CatalogName,

@@ -11,12 +11,14 @@ use hyper::{
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use tenure_document::flow::{
-    Reason,
-    reason::Code,
-    spec::{ClientAuth, OAuth2Login},
+use tenure_document::{
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{ClientAuth, OAuth2Login},
+    },
+    percent,
 };
-use tenure_system::percent;
 
 use super::{
     assertion::{self, ASSERTION_TYPE},

@@ -8,8 +8,8 @@ use serde_json::Value;
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
+    percent,
 };
-use tenure_system::percent;
 
 use super::{
     cache::{IssuedToken, TokenError},

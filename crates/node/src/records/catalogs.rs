@@ -1,14 +1,12 @@
 //! Transactions on a catalog's records, made by API requests and by the catalog reconciler.
 
 use tenure_control::{
-    catalog::{
-        BadRow, Catalog, CatalogAction, CatalogSync, EarlierVersion, Stamp, reconciler::CatalogCommit, restored_fields,
-    },
+    catalog::{Catalog, CatalogAction, CatalogSync, EarlierVersion, Stamp, reconciler::CatalogCommit, restored_fields},
     cluster_state::ClusterState,
     store_entry::Flow,
 };
 use tenure_document::{
-    catalog::CatalogDocument,
+    catalog::{BadRow, CatalogDocument},
     features::Features,
     flow::Document,
     id::{CatalogName, FlowId},

@@ -36,6 +36,8 @@ pub mod losses;
 pub mod plans;
 pub mod requests;
 #[cfg(test)]
+mod document_properties;
+#[cfg(test)]
 mod properties;
 pub mod restore;
 pub mod sealing;

@@ -18,8 +18,8 @@ use tenure_document::{
     token::{Holder, Token},
 };
 
+use super::document_properties::any_document;
 use super::{KeyKind, decode, encode, keys};
-use crate::documents::properties::any_document;
 
 fn a_flow_id() -> impl Strategy<Value = FlowId> {
     prop_oneof!["[a-z0-9][a-z0-9._-]{0,4}", "[a-z0-9][a-z0-9._-]{0,127}"].prop_map(|id| FlowId::new(&id).unwrap())

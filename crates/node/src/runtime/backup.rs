@@ -9,6 +9,7 @@ use tenure_control::store_entry::{SealingRecord, holds::Hold};
 use tenure_document::{
     flow::spec::{HasSecrets, Secret},
     id::{NodeName, Revision},
+    load::{self, DocumentError},
     release::{unread, unread_catalog},
 };
 use tenure_pipeline::world::World;
@@ -24,7 +25,6 @@ use crate::{
         BackendError,
         backup::{ExportView, ExportedKeys, ImportConflict, ImportCounts, ImportRequest, ImportView},
     },
-    documents::{self, DocumentError},
     records::{
         Undecodable, export, holds,
         import::{self, ImportAction, ImportRecords, ImportStage},
@@ -312,7 +312,7 @@ fn check_documents(records: &ImportRecords) -> Result<(), BackendError> {
         ))
     };
     for (name, catalog) in &records.catalogs {
-        documents::catalog_from_json("export", &text(&catalog.document))
+        load::catalog_from_json("export", &text(&catalog.document))
             .map_err(|errors| invalid(format!("the catalog {name}"), errors))?;
         // A rollback would make such a document current.
         for earlier in &catalog.earlier {
@@ -320,13 +320,13 @@ fn check_documents(records: &ImportRecords) -> Result<(), BackendError> {
             if earlier.document.catalog != *name {
                 return Err(BackendError::Invalid(format!("{what} has another name; remove it from the export")));
             }
-            documents::catalog_from_json("export", &text(&earlier.document)).map_err(|errors| invalid(what, errors))?;
+            load::catalog_from_json("export", &text(&earlier.document)).map_err(|errors| invalid(what, errors))?;
         }
     }
     for (id, flow) in &records.flows {
         let text = text(&flow.document);
-        if documents::valid_json(&text).is_none() {
-            documents::from_json("export", 1, &text).map_err(|errors| invalid(format!("the flow {id}"), errors))?;
+        if load::valid_json(&text).is_none() {
+            load::from_json("export", 1, &text).map_err(|errors| invalid(format!("the flow {id}"), errors))?;
         }
     }
     Ok(())

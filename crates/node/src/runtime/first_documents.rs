@@ -3,14 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{join, join_all};
-use tenure_document::{catalog::CatalogDocument, flow::Spec};
+use tenure_document::{catalog::CatalogDocument, flow::Spec, load::LoadedDocuments};
 use tracing::{error, info, warn};
 
 use super::backend::ServerBackend;
-use crate::{
-    backend::{Backend, BackendError, Caller, CatalogBackend, IfMatch},
-    documents::LoadedDocuments,
-};
+use crate::backend::{Backend, BackendError, Caller, CatalogBackend, IfMatch};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -4,7 +4,6 @@ use std::{sync::Arc, time::Duration};
 
 use serde::Serialize;
 use serde_json::value::RawValue;
-use tenure_codec::list::{MAX_LIST_ROWS, RowList};
 use tenure_control::{
     catalog::{Listing, split::divide},
     cluster_state::ClusterState,
@@ -15,11 +14,11 @@ use tenure_document::{
         Document, Spec,
         spec::{HasSecrets, Param, Secret},
     },
+    list::{MAX_LIST_ROWS, RowList},
+    load::Template,
 };
 use tenure_pipeline::{row_reader::RowReader, world::World};
 use tenure_system::keyring::Keyring;
-
-use crate::documents::Template;
 
 /// Timeout for reading all rows from a catalog's source.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);

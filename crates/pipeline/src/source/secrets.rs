@@ -14,13 +14,16 @@ use tenure_codec::{
     conversion::Converter,
     record::{Position, tap::Redactor},
 };
-use tenure_document::flow::{
-    Document, Reason, Spec,
-    reason::Code,
-    spec::{HttpSource, REDACTION_KEY, REFRESH_URL_PARAM, Secret, Text},
+use tenure_document::{
+    flow::{
+        Document, Reason, Spec,
+        reason::Code,
+        spec::{HttpSource, REDACTION_KEY, REFRESH_URL_PARAM, Secret, Text},
+    },
+    percent,
 };
 use tenure_net::proxy::Proxy;
-use tenure_system::{percent, secret};
+use tenure_system::secret;
 
 use super::{Chunk, Ending, HeldReplies, MessageSource, Source, SourceReport};
 

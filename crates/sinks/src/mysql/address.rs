@@ -4,7 +4,8 @@ use std::{fmt, time::Duration};
 
 use mysql_async::{ClientIdentity, OptsBuilder, SslOpts};
 use rustls::{RootCertStore, crypto::ring, pki_types::CertificateDer};
-use tenure_system::{pem, percent::decoded};
+use tenure_document::percent::decoded;
+use tenure_system::pem;
 use url::Url;
 
 const DEFAULT_PORT: u16 = 3306;

@@ -3,14 +3,14 @@
 use std::{collections::VecDeque, task::Waker};
 
 use serde_json::value::RawValue;
-use tenure_codec::{
-    decoder::{ConditionMatcher, FieldRedactor},
+use tenure_codec::decoder::{ConditionMatcher, FieldRedactor};
+use tenure_document::{
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{AnswerAction, Document, MessageKind, MessageValue, fill_message},
+    },
     list::at_pointer,
-};
-use tenure_document::flow::{
-    Reason,
-    reason::Code,
-    spec::{AnswerAction, Document, MessageKind, MessageValue, fill_message},
 };
 use tenure_pipeline::source::HeldReplies;
 

@@ -6,13 +6,15 @@
 use hyper::{HeaderMap, StatusCode, Uri};
 use serde_json::{json, value::RawValue};
 use tenure_codec::decoder::MAX_POSITION_BYTES;
-use tenure_document::flow::{
-    Reason,
-    reason::Code,
-    spec::{HttpSource, NextPage, fill},
+use tenure_document::{
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{HttpSource, NextPage, fill},
+    },
+    percent,
 };
 use tenure_pipeline::source::{End, SourceSecrets};
-use tenure_system::percent;
 use url::Url;
 
 use crate::{

@@ -1,11 +1,13 @@
 //! Fills in the template of a request body, so that no inserted value can change the body's structure.
 
-use tenure_document::flow::{
-    Reason,
-    spec::{MessageKind, MessageValue, fill, fill_message},
+use tenure_document::{
+    flow::{
+        Reason,
+        spec::{MessageKind, MessageValue, fill, fill_message},
+    },
+    percent,
 };
 use tenure_pipeline::source::secrets::xml_escaped;
-use tenure_system::percent;
 
 /// Fills in `template`, and escapes the values as `content_type` requires.
 pub(crate) fn filled(

@@ -2,11 +2,13 @@
 
 use hyper::{HeaderMap, Uri, header::LINK};
 use serde_json::value::RawValue;
-use tenure_codec::list::{at_pointer, elements};
-use tenure_document::flow::{
-    guarantees::sends_position,
-    reason::Code,
-    spec::{Document, HttpSource, Text},
+use tenure_document::{
+    flow::{
+        guarantees::sends_position,
+        reason::Code,
+        spec::{Document, HttpSource, Text},
+    },
+    list::{at_pointer, elements},
 };
 use url::Url;
 

@@ -6,13 +6,13 @@ mod signs;
 use std::fmt;
 
 use serde_json::{Value, value::RawValue};
-use tenure_codec::list::{at_pointer, elements, members};
 use tenure_document::{
     flow::spec::{CountedUnit, ListedLink, NextPage, PageCounter},
+    list::{at_pointer, elements, members},
     moment::Rng,
+    percent,
 };
 pub use tenure_flow_rules::visited_pages::VisitedPages;
-use tenure_system::percent;
 use url::Url;
 
 pub use self::{

@@ -8,10 +8,10 @@
 
 use hyper::{HeaderMap, header::CONTENT_RANGE};
 use serde_json::value::RawValue;
-use tenure_codec::list::{at_pointer, elements, members};
 use tenure_document::{
     catalog::ListError,
     flow::spec::{ListedLink, NextPage, Value, Values},
+    list::{at_pointer, elements, members},
 };
 use url::Url;
 

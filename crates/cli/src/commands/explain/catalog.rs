@@ -3,8 +3,8 @@
 use tenure_document::{
     catalog::{CatalogDocument, TemplateValue},
     flow::spec::Value,
+    load::SampleFlow,
 };
-use tenure_node::documents::SampleFlow;
 
 use super::{super::ClientOptions, Explanation, Failure, caveats, explain, show};
 

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use tenure_api::views::{FlowLine, FlowView};
-use tenure_document::flow::{Spec, reason::Code, spec::Column};
-use tenure_node::documents::LoadedFlow;
+use tenure_document::{
+    flow::{Spec, reason::Code, spec::Column},
+    load::LoadedFlow,
+};
 use tokio::time::timeout;
 
 use super::super::{ClientOptions, client::Client, failure::Failure, with_client};

@@ -5,10 +5,9 @@ use std::borrow::Cow;
 use serde_json::{Value, json};
 use tenure_codec::{
     decoder::Decoder,
-    list::csv,
     record::{Batch, Cell},
 };
-use tenure_document::flow::Document;
+use tenure_document::{flow::Document, list::csv};
 
 /// Minimum number of fields in CSV without a header. A line of a log often has one comma, as in `12:00:00,123`.
 const MIN_UNNAMED_FIELDS: usize = 3;

@@ -1,7 +1,7 @@
 //! Finds the records in a polled document.
 
 use serde_json::value::RawValue;
-use tenure_codec::list::{elements, members};
+use tenure_document::list::{elements, members};
 
 use super::{shape::MAX_RECORDS, values::escaped};
 

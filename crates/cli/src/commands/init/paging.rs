@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use reqwest::header::{HeaderMap, HeaderName};
 use serde_json::value::RawValue;
-use tenure_codec::list::{at_pointer, elements};
-use tenure_document::flow::spec::{CountedUnit, NextPage, PageCounter, Span};
+use tenure_document::{
+    flow::spec::{CountedUnit, NextPage, PageCounter, Span},
+    list::{at_pointer, elements},
+    percent,
+};
 use tenure_sources::paging::{PagingField, PagingInfo};
-use tenure_system::percent;
 use url::Url;
 
 use super::{

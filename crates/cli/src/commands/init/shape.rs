@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use serde_json::value::RawValue;
-use tenure_codec::list::{at_pointer, elements};
+use tenure_document::list::{at_pointer, elements};
 
 use super::{
     columns::{sql_name, sql_type},

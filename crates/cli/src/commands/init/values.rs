@@ -1,7 +1,7 @@
 //! Lists the values of a JSON record with their pointers.
 
 use serde_json::value::RawValue;
-use tenure_codec::list::{elements, members};
+use tenure_document::list::{elements, members};
 
 /// Maximum number of values that are examined in one record.
 const MAX_VALUES: usize = 500;

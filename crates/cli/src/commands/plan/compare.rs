@@ -19,7 +19,7 @@ use tenure_document::{
     id::{Revision, SessionId},
     release::Release,
 };
-use tenure_node::documents::LoadedDocuments;
+use tenure_system::document_files;
 
 use super::plot::{Plot, ignores, title};
 use crate::commands::{ClientOptions, failure, failure::Failure, format::Format, show, with_client};
@@ -62,7 +62,7 @@ impl Compare {
     }
 
     fn of_files(&self, nodes: u64) -> Result<PlacementInput, Failure> {
-        let all = LoadedDocuments::from_paths(&self.files)?;
+        let all = document_files::read(&self.files)?;
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }

@@ -2,18 +2,15 @@
 
 use std::time::Duration;
 
-use tenure_codec::list::RowList;
-use tenure_control::{
-    catalog::{BadRow, split::divide},
-    cluster_state::ClusterState,
-};
+use tenure_control::{catalog::split::divide, cluster_state::ClusterState};
 use tenure_document::{
-    catalog::{CatalogDocument, ListError},
+    catalog::{BadRow, CatalogDocument, ListError},
     flow::{Document, Spec},
+    list::RowList,
+    load::{LoadedDocuments, Template},
 };
 use tenure_identity::http;
 use tenure_lists::RowSources;
-use tenure_node::documents::{LoadedDocuments, Template};
 use tenure_pipeline::row_reader::RowReader as _;
 use tenure_sources::exec::ExecList;
 use tenure_system::access::FlowAccess;

@@ -9,8 +9,8 @@ use tenure_api::views::{CatalogLine, FlowView};
 use tenure_document::{
     catalog::CatalogDocument,
     flow::{Document, Spec, spec::Database},
+    load::SampleFlow,
 };
-use tenure_node::documents::SampleFlow;
 
 use super::super::{client::Client, failure::Failure};
 

@@ -13,14 +13,14 @@ mod rollout;
 use std::{collections::BTreeMap, sync::Arc};
 
 use tenure_document::{
-    catalog::ListError,
+    catalog::{BadRow, ListError},
     flow::Document,
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     moment::Moment,
 };
 
 use self::reader::Reader;
-use super::{Activity, BadRow, Catalog, CatalogStatus, CatalogSync, FlowOutput, Listing, Owner};
+use super::{Activity, Catalog, CatalogStatus, CatalogSync, FlowOutput, Listing, Owner};
 use crate::{
     cluster_state::{ClusterState, Stored},
     coordinator::{BatchResult, Leadership},

@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use serde_json::json;
 use tenure_control::{
     catalog::{
-        Activity, BadRow, Catalog, CatalogStatus, CatalogSync, ChangedFields, ColumnValues, FlowOutput, HarmedFlows,
-        HeldFlows, Listing, RecordCounts, Rollout, Stamp,
+        Activity, Catalog, CatalogStatus, CatalogSync, ChangedFields, ColumnValues, FlowOutput, HarmedFlows, HeldFlows,
+        Listing, RecordCounts, Rollout, Stamp,
         reconciler::{CatalogCommit, Effect, Input, Knowledge, Reconciler},
     },
     cluster_state::{ClusterState, CoordinatorRecord, Stored},
@@ -15,7 +15,7 @@ use tenure_control::{
     store_entry::{Desired, Flow},
 };
 use tenure_document::{
-    catalog::ListError,
+    catalog::{BadRow, ListError},
     flow::{
         Document,
         spec::{Span, Tcp},

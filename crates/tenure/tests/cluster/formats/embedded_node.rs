@@ -8,11 +8,9 @@ use std::{
 };
 
 use tenure_config::{Config, RawConfig};
+use tenure_document::load::LoadedDocuments;
 use tenure_host::hosted::{HostedNode, NodeHost};
-use tenure_node::{
-    backend::{Backend, IfMatch},
-    documents::LoadedDocuments,
-};
+use tenure_node::backend::{Backend, IfMatch};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
@@ -43,7 +41,7 @@ async fn apply_flow(backend: &dyn Backend, feed: SocketAddr, database: &Path) {
         "codec": { "ndjson": { "position": "/seq" } },
         "sink": { "sqlite": { "path": database, "table": "t", "columns": { "seq": "/seq" } } },
     });
-    let spec = tenure_node::documents::from_json("flow", 1, &document.to_string()).unwrap();
+    let spec = tenure_document::load::from_json("flow", 1, &document.to_string()).unwrap();
     backend.apply(vec![spec], IfMatch::default()).await.remove(0).result.unwrap();
 }
 

@@ -12,10 +12,13 @@ use ring::hmac;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 use tenure_codec::record::Position;
-use tenure_document::flow::{Reason, Spec, reason::Code};
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code},
+    percent,
+};
 use tenure_pipeline::source::{Opener, Source};
 use tenure_sources::opener::Sources;
-use tenure_system::{access::FlowAccess, percent};
+use tenure_system::access::FlowAccess;
 use tenure_testbed::{
     proxy::{FaultProxy, Towards},
     upstream::header,

@@ -1,4 +1,4 @@
-//! Reads flow and catalog documents: YAML or JSON, one or many, from files, directories, standard input or a request
+//! Reads flow and catalog documents: YAML or JSON, one or many, from the text of a file or of a request
 //! body. Every error is reported with its file, line and column.
 //!
 //! ```text
@@ -15,12 +15,7 @@ mod split;
 mod template;
 pub mod tree;
 
-use std::{
-    collections::HashMap,
-    fs, io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 pub use catalog::LoadedCatalog;
 pub use location::{DocumentError, TextLocation, suggest_name};
@@ -28,15 +23,15 @@ use recovery::Search;
 use serde::{Serialize, de::DeserializeOwned};
 use split::Piece;
 pub use template::{SampleFlow, Template};
-use tenure_document::{
+use tree::TreeNode;
+
+use crate::{
     catalog::CatalogDocument,
     flow::{
         Document, Spec,
         spec::{HasSecrets, MAX_DOCUMENT_BYTES, Secret, SpecProblem},
     },
 };
-use tenure_system::{bounded, encoding, secret::CLUSTER_VARIABLE};
-use tree::TreeNode;
 
 /// A valid flow document and its location.
 #[derive(Clone, PartialEq, Debug)]
@@ -60,32 +55,12 @@ pub struct LoadedDocuments {
     pub skipped: Vec<PathBuf>,
 }
 
-/// Maximum size of a file of documents.
-const MAX_FILE_BYTES: usize = 128 * 1024 * 1024;
+/// The environment variable that holds the cluster's secret.
+pub const CLUSTER_VARIABLE: &str = "TENURE_SECRET";
 /// Maximum number of JSON documents in one file or request.
 pub const MAX_DOCUMENTS: usize = 2_000_000;
 
-/// The extensions of the files that are read from a directory.
-const EXTENSIONS: [&str; 5] = ["yaml", "yml", "json", "ndjson", "jsonl"];
-
 impl LoadedDocuments {
-    /// Reads the given paths: files, directories (every `.yaml`, `.yml`, `.json`, `.ndjson` and `.jsonl` file in them,
-    /// sorted by name), or `-` for standard input.
-    ///
-    /// # Errors
-    /// Fails with the file's name if a file cannot be read. Errors in the contents, including duplicate IDs, are
-    /// collected in [`LoadedDocuments::errors`] instead.
-    pub fn from_paths(paths: &[String]) -> io::Result<LoadedDocuments> {
-        let mut all = LoadedDocuments::default();
-        for path in paths {
-            for (name, text) in texts(path, &mut all.skipped)? {
-                all.add(LoadedDocuments::from_text(&name, &text));
-            }
-        }
-        all.remove_duplicates();
-        Ok(all)
-    }
-
     /// Reads the documents in one text. Its first characters decide whether it is parsed as JSON or YAML.
     pub fn from_text(name: &str, text: &str) -> LoadedDocuments {
         let name: Arc<str> = name.into();
@@ -104,7 +79,8 @@ impl LoadedDocuments {
         all
     }
 
-    fn add(&mut self, other: LoadedDocuments) {
+    /// Appends the documents and errors of another text.
+    pub fn add(&mut self, other: LoadedDocuments) {
         self.flows.extend(other.flows);
         self.catalogs.extend(other.catalogs);
         self.errors.extend(other.errors);
@@ -183,62 +159,6 @@ pub fn split_json<'t>(name: &str, text: &'t str) -> Result<Vec<(usize, &'t str)>
             width: 1,
         }),
     }
-}
-
-fn texts(path: &str, skipped: &mut Vec<PathBuf>) -> io::Result<Vec<(String, String)>> {
-    if path == "-" {
-        let text =
-            bounded::read(io::stdin(), MAX_FILE_BYTES).and_then(as_text).map_err(|e| named("standard input", &e))?;
-        return Ok(vec![("stdin".to_owned(), text)]);
-    }
-    let mut files = Vec::new();
-    walk(Path::new(path), &mut files)?;
-    if Path::new(path).is_dir() {
-        let is_read = |file: &mut PathBuf| {
-            let ending = file.extension().and_then(|e| e.to_str()).unwrap_or_default();
-            EXTENSIONS.iter().any(|known| known.eq_ignore_ascii_case(ending))
-        };
-        skipped.extend(files.extract_if(.., |file| !is_read(file)));
-    }
-    if files.is_empty() {
-        let kinds = EXTENSIONS.map(|e| format!(".{e}")).join(", ");
-        return Err(io::Error::other(format!("{path}: the directory has no {kinds} file")));
-    }
-    let read = |file: PathBuf| {
-        let name = file.display().to_string();
-        bounded::read_file(&file, MAX_FILE_BYTES)
-            .and_then(as_text)
-            .map(|text| (name.clone(), text))
-            .map_err(|e| named(&name, &e))
-    };
-    files.into_iter().map(read).collect()
-}
-
-fn as_text(bytes: Vec<u8>) -> io::Result<String> {
-    String::from_utf8(bytes).or_else(|error| {
-        encoding::text_of(error.as_bytes()).map(String::from).ok_or_else(|| io::ErrorKind::InvalidData.into())
-    })
-}
-
-/// Adds `path` to `files` or, if it is a directory, all files below it.
-fn walk(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
-    let at = |e: io::Error| named(&path.display().to_string(), &e);
-    if fs::metadata(path).map_err(at)?.is_dir() {
-        let mut entries: Vec<PathBuf> =
-            fs::read_dir(path).map_err(at)?.map(|e| e.map(|e| e.path())).collect::<io::Result<_>>().map_err(at)?;
-        entries.sort();
-        return entries.iter().try_for_each(|entry| walk(entry, files));
-    }
-    files.push(path.to_owned());
-    Ok(())
-}
-
-fn named(name: &str, error: &io::Error) -> io::Error {
-    let why = match error.kind() {
-        io::ErrorKind::InvalidData => "the file is not UTF-8 text".to_owned(),
-        _ => error.to_string(),
-    };
-    io::Error::new(error.kind(), format!("{name}: {why}"))
 }
 
 fn read_piece(name: &Arc<str>, piece: &Piece<'_>, search: Search) -> Result<LoadedDocuments, Vec<DocumentError>> {
@@ -352,7 +272,5 @@ fn error_at_start(name: &Arc<str>, piece: &Piece<'_>, message: &str) -> Document
     DocumentError { location: place, message: message.to_owned(), shown: None, width: 1 }
 }
 
-#[cfg(test)]
-pub(crate) mod properties;
 #[cfg(test)]
 mod tests;

@@ -1,16 +1,15 @@
 //! Builds an example flow from a catalog's template, for commands that have no rows.
 
-use tenure_document::{
-    catalog::CatalogDocument,
-    flow::{Spec, spec::SpecProblem},
-};
-
 use super::{
     Template,
     flow::{FlowTemplate, Shape},
     place::FieldKind,
 };
-use crate::documents::{recovery::are_nested, tree::Value};
+use crate::{
+    catalog::CatalogDocument,
+    flow::{Spec, spec::SpecProblem},
+    load::{recovery::are_nested, tree::Value},
+};
 
 /// The flow that a template produces when each placeholder is filled with its default or with a sample value.
 #[derive(Debug)]

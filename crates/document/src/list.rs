@@ -12,7 +12,8 @@ use serde::{
     de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use serde_json::value::{RawValue, to_raw_value};
-use tenure_document::catalog::{ListError, RowFormat};
+
+use crate::catalog::{ListError, RowFormat};
 
 pub use self::yaml::{SyntaxCause, cause_of_error as cause_of_yaml_error};
 

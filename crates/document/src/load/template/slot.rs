@@ -1,14 +1,12 @@
 //! Slots: the values in a catalog's template that contain `${column}` placeholders, and the rules for filling them from
 //! a row.
 
-use tenure_document::{catalog::TemplatePiece as Piece, flow::spec::ParamItem};
-use tenure_system::percent;
-
 use super::{
     items,
     place::{FieldKind, check_connection},
     row::{Cell, Row},
 };
+use crate::{catalog::TemplatePiece as Piece, flow::spec::ParamItem, percent};
 
 /// A value in a catalog's template that contains `${column}` placeholders. It is filled in from each row.
 #[derive(Debug)]

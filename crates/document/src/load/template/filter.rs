@@ -1,9 +1,7 @@
 //! Decides whether a row meets the conditions of a `where`.
 
-use tenure_document::flow::spec::Values;
-
 use super::row::Row;
-use crate::documents::diagnosis;
+use crate::{flow::spec::Values, load::diagnosis};
 
 /// Returns whether the row has an accepted value in every column of `conditions`.
 ///

@@ -3,9 +3,9 @@
 use std::borrow::Cow;
 
 use serde_json::value::RawValue;
-use tenure_document::flow::spec::ParamItem;
 
 use super::{array, row::Cell};
+use crate::flow::spec::ParamItem;
 
 /// Returns the items for the value of `column`. A value that is not an array is one item.
 pub(super) fn parse(column: &str, json: &RawValue, is_lowered: bool) -> Result<Vec<ParamItem>, String> {

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use serde_json::value::RawValue;
-use tenure_codec::list::elements;
+
+use crate::list::elements;
 
 /// Maximum number of elements in an array, so that one row cannot use up the limits of the entire list.
 const MAX_ELEMENTS: usize = 10_000;

@@ -19,9 +19,9 @@ mod split;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
-use tenure_control::catalog::{BadRow, split::as_later_part};
-use tenure_document::{
-    catalog::{CatalogDocument, ListSplit},
+
+use crate::{
+    catalog::{BadRow, CatalogDocument, ListSplit, as_later_part},
     flow::{
         Document,
         spec::{SpecProblem, Values},

@@ -3,24 +3,23 @@
 
 use std::collections::BTreeMap;
 
-use tenure_document::{
-    catalog::{CatalogDocument, TemplatePiece, TemplateValue},
-    flow::{
-        Document,
-        spec::{self, ParamItem, SpecProblem, Values},
-    },
-};
-
 use super::{
     place::{self, FieldKind},
     row::{Row, is_within},
     slot::{self, Slot},
 };
-use crate::documents::{
-    checked, diagnosis,
-    location::{LineColumn, LocatedError},
-    recovery::{self, Recovered, Search, are_nested},
-    tree::{TreeKey, TreeNode, Value},
+use crate::{
+    catalog::{CatalogDocument, TemplatePiece, TemplateValue},
+    flow::{
+        Document,
+        spec::{self, ParamItem, SpecProblem, Values},
+    },
+    load::{
+        checked, diagnosis,
+        location::{LineColumn, LocatedError},
+        recovery::{self, Recovered, Search, are_nested},
+        tree::{TreeKey, TreeNode, Value},
+    },
 };
 
 /// A parsed flow document with placeholders.

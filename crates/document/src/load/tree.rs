@@ -5,12 +5,12 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{Location, Spanned};
-use tenure_codec::list::{SyntaxCause, cause_of_yaml_error};
 
 use super::{
     location::{LineColumn, LocatedError},
     split::{Piece, without_location},
 };
+use crate::list::{SyntaxCause, cause_of_yaml_error};
 
 /// A value and its location in the text.
 #[derive(Clone, PartialEq, Debug)]

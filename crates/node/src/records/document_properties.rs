@@ -9,18 +9,20 @@ use proptest::{
     sample::{Index, select},
 };
 use serde_json::json;
-use tenure_document::flow::{
-    guarantees::OnLeaseLoss,
-    spec::{
-        self, AnswerRule, BytesCodec, Codec, Column, CommitLayout, Condition, ContinuityMode, ContinuitySettings, Exec,
-        Hello, Keepalive, Lines, Ndjson, OnConflict, OrderedPosition, Placement, Position, PositionOrder, Postgres,
-        Readers, Secret, Serve, Sink, Source, Span, Sqlite, Stdout, Step, Subprotocols, Supervision, Tcp, Text,
-        TypedColumn, Values, WebSocket,
+use tenure_document::{
+    flow::{
+        Document,
+        guarantees::OnLeaseLoss,
+        spec::{
+            self, AnswerRule, BytesCodec, Codec, Column, CommitLayout, Condition, ContinuityMode, ContinuitySettings,
+            Exec, Hello, Keepalive, Lines, Ndjson, OnConflict, OrderedPosition, Placement, Position, PositionOrder,
+            Postgres, Readers, Secret, Serve, Sink, Source, Span, Sqlite, Stdout, Step, Subprotocols, Supervision, Tcp,
+            Text, TypedColumn, Values, WebSocket,
+        },
     },
+    load::{DocumentError, LoadedDocuments, from_json},
 };
 use tenure_flow_rules::backlog::is_live;
-
-use super::*;
 
 /// Generates mostly plain words, and sometimes arbitrary text. The text strategy and the strategies that use it are
 /// boxed, because an unboxed strategy for a whole document overflows the stack.

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use tenure_document::catalog::CatalogDocument;
-
 use super::{
     DocumentError, Search, TextLocation, check_secrets, check_size, read_checked,
     template::Template,
     tree::{TreeNode, Value},
 };
+use crate::catalog::CatalogDocument;
 
 /// A valid catalog document and its location.
 #[derive(Clone, PartialEq, Debug)]

@@ -10,9 +10,9 @@ use std::{
 
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
 use serde_json::value::RawValue;
-use tenure_document::catalog::ListError;
 
 use super::{MAX_LIST_COLUMNS, RowList, folded, unquoted_value};
+use crate::catalog::ListError;
 
 /// The separators that are detected.
 pub const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];

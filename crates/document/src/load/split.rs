@@ -1,9 +1,9 @@
 //! Splits a text into documents, so that an error in one document does not hide errors in the others.
 
 use serde_json::value::RawValue;
-use tenure_codec::list::elements;
 
 use super::MAX_DOCUMENTS;
+use crate::list::elements;
 
 /// The text of one document (or of one YAML list of documents), and the location where it starts.
 #[derive(Clone, Copy, Debug)]

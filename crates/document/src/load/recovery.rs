@@ -6,7 +6,6 @@
 use std::{borrow::Cow, sync::LazyLock};
 
 use serde::de::DeserializeOwned;
-use tenure_document::flow::spec::SpecProblem;
 
 use super::{
     diagnosis::{self, ErrorCause, ReadFailure},
@@ -14,6 +13,7 @@ use super::{
     split::Piece,
     tree::{self, TreeKey, TreeNode, Value},
 };
+use crate::flow::spec::SpecProblem;
 
 /// Maximum number of attempts to deserialise one document while looking for further errors.
 const MAX_ATTEMPTS: usize = 200;

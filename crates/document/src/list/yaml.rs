@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::value::RawValue;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput};
-use tenure_document::catalog::ListError;
 
 use super::{MAX_LIST_COLUMNS, MAX_LIST_ROWS, check_length, too_many_rows, unquoted_value};
+use crate::catalog::ListError;
 
 /// Maximum nesting depth. It is needed because collections are parsed recursively.
 const MAX_DEPTH: usize = 64;

@@ -5,9 +5,9 @@ use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use serde_json::value::RawValue;
-use tenure_document::catalog::{ListError, RowFormat};
 
 use super::{MAX_LIST_ROWS, RowList, at_pointer, csv, elements, yaml};
+use crate::catalog::{ListError, RowFormat};
 
 /// Parses the rows in a text. `items` is the JSON pointer to the list, and `item` is the pointer to the row within each
 /// element.

@@ -1,11 +1,14 @@
 //! Tests of the catalogs whose rows contain arrays, or select one of several templates.
 
 use serde_json::{Value, json};
-use tenure_codec::list::{RowList, text::parse};
-use tenure_document::{catalog::RowFormat, flow::spec::HasSecrets};
 
 use super::*;
-use crate::documents::LoadedDocuments;
+use crate::{
+    catalog::RowFormat,
+    flow::spec::HasSecrets,
+    list::{RowList, text::parse},
+    load::LoadedDocuments,
+};
 
 /// Returns a test catalog. Each of `changes` sets the field at a path such as `flow.id`.
 fn catalog(changes: Value) -> Value {

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 use serde_json::value::RawValue;
-use tenure_codec::list::{MAX_LIST_ROWS, RowList};
-use tenure_document::catalog::{ListError, RowFormat};
 
 use super::{Template, filter, row::Row};
+use crate::{
+    catalog::{ListError, RowFormat},
+    list::{MAX_LIST_ROWS, RowList},
+};
 
 /// Maximum number of warnings about columns that the template uses but no row has.
 const MAX_NOTICES: usize = 20;

@@ -2,11 +2,10 @@
 
 use std::cmp::Reverse;
 
-use tenure_codec::list::MAX_LIST_ROWS;
-use tenure_control::catalog::split::{as_later_part, part_id};
-use tenure_document::{
-    catalog::ListSplit,
+use crate::{
+    catalog::{ListSplit, as_later_part, part_id},
     flow::{Document, spec::Param},
+    list::MAX_LIST_ROWS,
 };
 
 /// Returns the largest flow that the row can have. If that flow is valid, all of them are, however the list is divided.

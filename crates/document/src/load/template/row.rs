@@ -3,8 +3,11 @@
 use std::{cell, collections::BTreeMap};
 
 use serde_json::value::RawValue;
-use tenure_codec::list::{at_pointer, folded, members};
-use tenure_document::flow::spec::MAX_DOCUMENT_BYTES;
+
+use crate::{
+    flow::spec::MAX_DOCUMENT_BYTES,
+    list::{at_pointer, folded, members},
+};
 
 /// The result of [`Row::find`] for each column that a catalog reads from the enclosing row, such as `^/slug`.
 pub(super) type EnclosingValues<'r> = BTreeMap<&'r str, Result<Option<&'r RawValue>, String>>;

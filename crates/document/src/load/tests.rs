@@ -24,7 +24,7 @@ fn only(text: &str) -> String {
 }
 
 fn codec_names() -> String {
-    tenure_document::flow::spec::Codec::ALL.iter().map(|info| info.key).collect::<Vec<_>>().join(", ")
+    crate::flow::spec::Codec::ALL.iter().map(|info| info.key).collect::<Vec<_>>().join(", ")
 }
 
 #[test]
@@ -296,13 +296,6 @@ fn the_error_for_a_file_in_another_format_quotes_only_its_start() {
         messages.contains("expected a mapping") && messages.contains("\"time,price ") && messages.len() < 200,
         "{messages}"
     );
-}
-
-#[test]
-fn file_extensions_are_case_insensitive() {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("GLOBEX.YAML"), GOOD).unwrap();
-    assert_eq!(LoadedDocuments::from_paths(&[dir.path().display().to_string()]).unwrap().flows.len(), 1);
 }
 
 /// Changes to [`GOOD`] that each cause exactly one error, and that touch different keys.

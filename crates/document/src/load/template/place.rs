@@ -1,7 +1,7 @@
 //! Decides which fields of a flow document may be filled from a catalog row. This is an allowlist, to which each
 //! connector contributes its own `row_fields`. Rows cannot set a field that is not listed.
 
-use tenure_document::flow::spec::{Codec, Column, ConnectorInfo, LoginParam, RowField, Sink, Source};
+use crate::flow::spec::{Codec, Column, ConnectorInfo, LoginParam, RowField, Sink, Source};
 
 /// The kind of field that a row's value is substituted into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

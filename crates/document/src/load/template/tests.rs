@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::documents::LoadedDocuments;
+use crate::load::LoadedDocuments;
 
 /// Returns a test catalog. `keys` are added to its default template, and replace any default keys with the same names.
 fn catalog(keys: Value) -> Value {
