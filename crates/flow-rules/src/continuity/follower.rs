@@ -506,8 +506,15 @@ impl Follower {
             None => Alignment { is_disjoint, ..Alignment::default() },
         };
         let has_overlapped = self.connection.as_ref().is_some_and(|it| {
-            let was_quiet =
-                self.missed.iter().all(|(_, seen)| (it.opened..it.opened + GREETING_MS).contains(&seen.arrived));
+            // The holder may still deliver these records, but until then they do not show a quiet feed either.
+            let unmatched = self.pending.iter().filter_map(|delivered| match delivered {
+                Delivered::Record(seen) if seen.is_expected && (it.opened..log.horizon).contains(&seen.arrived) => {
+                    Some(seen)
+                }
+                Delivered::Record(_) | Delivered::Opened(_) => None,
+            });
+            let mut lacked = self.missed.iter().map(|(_, seen)| seen).chain(unmatched);
+            let was_quiet = lacked.all(|seen| (it.opened..it.opened + GREETING_MS).contains(&seen.arrived));
             at.has_overlapped && at.opened == Some(it.opened) || was_quiet && log.horizon >= it.opened + SUBSCRIPTION_MS
         });
         let subscribed = self.connection.as_ref().map_or(0, |it| it.opened + SUBSCRIPTION_MS);

@@ -96,7 +96,8 @@ pub struct CommitLog {
     hole: Option<Range<WallTime>>,
     /// The latest holder whose commits the log may lack.
     unlogged_holder: Option<Token>,
-    /// The holder has committed everything that it received before this time.
+    /// The holder has committed everything that it received before this time. It does not advance while the holder has
+    /// no connection.
     pub(super) horizon: WallTime,
     /// The latest arrival of an expected record.
     pub(super) newest: WallTime,

@@ -470,3 +470,15 @@ fn a_feed_of_identical_records_keeps_its_count() {
     pair.run(1_000, |_| (Some(7), Some(7)));
     assert_eq!(pair.take_over(&[7; 20]), (vec![7; 330], 0));
 }
+
+#[test]
+fn a_reconnected_standby_has_not_overlapped_with_a_holder_that_lacks_its_records() {
+    for (is_quiet, has_overlapped) in [(true, true), (false, false)] {
+        let mut pair = Pair::settled("standby");
+        pair.follower.closed();
+        pair.run(1_000, |_| (None, None));
+        pair.connect();
+        pair.run(2_500, |n| (None, (!is_quiet).then_some(n)));
+        assert_eq!(pair.follower.hand_over(None, pair.now).has_overlapped, has_overlapped);
+    }
+}

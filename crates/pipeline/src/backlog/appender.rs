@@ -164,7 +164,13 @@ impl Appender {
         if let Some(holding) = &mut flow.holding {
             holding.reading_since.get_or_insert(started);
         }
+        flow.stretch(self.key).into_iter().for_each(|stretch| stretch.is_connected = true);
         flow.update_inherited_stretches();
+    }
+
+    /// Notes that the reader has no connection.
+    pub(crate) fn disconnected(&self) {
+        self.backlog.flow.lock().stretch(self.key).into_iter().for_each(|stretch| stretch.is_connected = false);
     }
 
     /// Returns the offsets of the entries that are not committed yet, in bytes.
@@ -242,7 +248,7 @@ impl Appender {
         // A stopping reader continues for a while, so the node may have been frozen since it decided to close the reader.
         let is_only_reader = is_only_reader && now < self.validity.get() && !was_paused;
         if let Some(stretch) = self.backlog.flow.lock().stretch(self.key) {
-            stretch.is_open = false;
+            (stretch.is_open, stretch.is_connected) = (false, false);
             stretch.change().overlap = match stretch.state.overlap {
                 ReaderOverlap::Requested => ReaderOverlap::Requested,
                 _ if is_only_reader => ReaderOverlap::Excluded,

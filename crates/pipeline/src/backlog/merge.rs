@@ -258,9 +258,12 @@ impl Backlogs {
     pub(crate) fn update_log(&self, flow: &FlowId, warm_since: Option<WallTime>) -> Option<()> {
         let (flow, now) = (self.known(flow)?, self.wall_clock());
         let mut flow = flow.lock();
-        let oldest = flow.oldest_arrival();
+        let (oldest, is_connected) = (flow.oldest_arrival(), flow.stretches.iter().any(|it| it.is_connected));
         let merging = flow.merging()?;
-        merging.clock.tick(now);
+        // A holder without a connection receives nothing, which a second connection must not mistake for a quiet feed.
+        if is_connected {
+            merging.clock.tick(now);
+        }
         merging.warm_since = warm_since;
         merging.log.set_horizon(oldest.unwrap_or(now).min(merging.clock.settled()), now);
         Some(())

@@ -26,6 +26,8 @@ pub(super) struct Stretch {
     pub(super) drops: BTreeMap<u64, u64>,
     /// Whether a reader is still adding entries.
     pub(super) is_open: bool,
+    /// Whether that reader has a connection.
+    pub(super) is_connected: bool,
     /// Present if the spool may have records of this stretch.
     pub(super) spooled: Option<Spooled>,
     /// The entries before this offset, in bytes, come from a warm reader's window.
@@ -75,7 +77,18 @@ impl Stretch {
     pub(super) fn new(key: StretchKey, state: StretchState, memory: &Arc<BlockMemory>) -> Stretch {
         let (on_disk, in_memory, memory) = (BlockIndex::default(), VecDeque::new(), Arc::clone(memory));
         let drops = BTreeMap::new();
-        Stretch { key, state, on_disk, in_memory, drops, is_open: false, spooled: None, adopted_end: 0, memory }
+        Stretch {
+            key,
+            state,
+            on_disk,
+            in_memory,
+            drops,
+            is_open: false,
+            is_connected: false,
+            spooled: None,
+            adopted_end: 0,
+            memory,
+        }
     }
 
     pub(super) fn opened(self) -> Stretch {

@@ -29,6 +29,13 @@ impl Destination {
         }
     }
 
+    pub(super) fn disconnected(&self, detail: &str) {
+        match self {
+            Destination::Backlog(appender) => appender.disconnected(),
+            Destination::Window(window) => window.change(|window| window.disconnected(detail)),
+        }
+    }
+
     pub(super) fn append(&mut self, new: Appending, now: Moment) -> BacklogAdmission {
         match self {
             Destination::Backlog(appender) => appender.append(new, now),

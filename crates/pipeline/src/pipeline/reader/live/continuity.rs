@@ -102,6 +102,9 @@ impl LiveReader {
             appender.connected(since);
             appender.insert(kept.entries, since);
         }
+        if !self.connection.is_open() {
+            appender.disconnected();
+        }
         backlog.note_takeover(appender.key(), kept.handover, kept.is_unbroken, self.world.unix_micros() / 1000);
         self.appender = Destination::Backlog(appender);
         (self.validity, self.is_strict) = (grant.validity.clone(), grant.on_lease_loss == OnLeaseLoss::Stop);
@@ -139,12 +142,10 @@ impl LiveReader {
     }
 
     pub(super) fn note_end(&mut self, reason: &Reason) {
-        let Some(events) = &mut self.events else { return };
-        let (now, window) = (self.world.now(), self.appender.window());
-        if let Some(window) = window {
-            window.change(|window| window.disconnected(&reason.detail));
+        self.appender.disconnected(&reason.detail);
+        if let Some(events) = &mut self.events {
+            events.ended(reason, self.appender.window().is_some(), self.world.now());
         }
-        events.ended(reason, window.is_some(), now);
     }
 
     /// Reads what has already arrived. The reader may be behind, and the next connection may have started later.
