@@ -39,7 +39,7 @@ pub(crate) struct PutQuery {
     /// document is unchanged, they apply to the rollout that is in progress.
     accept: Option<String>,
     /// Apply the document even if it is a version that was rolled back. Otherwise the response is 409. The option
-    /// also releases the rows that the catalog has held since an upgrade.
+    /// also releases a list that is held since an upgrade.
     #[serde(default)]
     force: bool,
     /// Why the catalog is changed, in up to 200 characters. The history keeps it with the name of the API token.

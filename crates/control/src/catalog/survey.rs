@@ -51,7 +51,7 @@ pub struct Survey {
     /// The rows with a part that cannot be written. Until the next read, their parts are neither changed nor removed,
     /// because they may have items that were meant for that part.
     held_rows: BTreeSet<FlowId>,
-    /// See [`Listing::may_be_misread`]. [`Survey::hold_misread_flows`] clears it unless it holds a flow.
+    /// See [`Listing::may_be_misread`].
     pub(super) may_be_misread: bool,
 }
 

@@ -1,7 +1,11 @@
 //! Reads a catalog once, and turns the rows of its source into flow documents with sealed secrets.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
+use regex::Regex;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tenure_control::{
@@ -70,11 +74,22 @@ impl Lister {
     }
 }
 
-/// True if release 0.2.0 may have stored other flows for these rows. It read some numbers in CSV and YAML differently,
-/// and `${lower(key)}` as the name of a column.
+/// True if release 0.2.0 may have stored other flows for these rows. It read `2.0` in CSV as text, `007` and `True` in
+/// YAML as a number and a boolean, and `${lower(key)}` as the name of a column.
 fn may_be_misread(list: &RowList) -> bool {
-    matches!(list.format, Some(RowFormat::Csv | RowFormat::Yaml))
-        || list.rows().first().is_some_and(|row| row.get().to_lowercase().contains("\"lower("))
+    static PATTERNS: LazyLock<[Regex; 3]> = LazyLock::new(|| {
+        let yaml =
+            r#""([-+]?(0[xob][0-9a-fA-F_]+|[0-9_]*\.?[0-9][0-9_]*\.?([eE][-+]?[0-9]+)?)|True|TRUE|False|FALSE)""#;
+        [r"[0-9]\.0+[,}]", yaml, r#""(lower|LOWER)\("#].map(|pattern| Regex::new(pattern).expect("a valid pattern"))
+    });
+    let [in_csv, in_yaml, lower] = &*PATTERNS;
+    let has = |pattern: &Regex| list.rows().iter().any(|row| pattern.is_match(row.get()));
+    has(lower)
+        || match list.format {
+            Some(RowFormat::Csv) => has(in_csv),
+            Some(RowFormat::Yaml) => has(in_yaml),
+            Some(RowFormat::Json | RowFormat::Ndjson) | None => false,
+        }
 }
 
 /// Decrypts the catalog's secrets, and parses its template.
@@ -188,6 +203,25 @@ mod tests {
         let mut progress = ListProgress::default();
         let (rows, why) = (1..10_000).find_map(|rows| Some((rows, progress.count_bad_row(1 << 20).err()?))).unwrap();
         assert!(rows == 161 && why.contains("more than 160 MiB"), "{rows}: {why}");
+    }
+
+    #[test]
+    fn only_a_list_with_a_value_that_release_0_2_0_read_differently_may_be_misread() {
+        use RowFormat::{Csv, Json, Yaml};
+        for (text, format, expected) in [
+            ("- id: 007", Yaml, true),
+            ("- id: 0x1f", Yaml, true),
+            ("- id: 1.10", Yaml, true),
+            ("- { id: 7, on: True }", Yaml, true),
+            ("- { id: 7, host: 10.0.0.1, on: true, key: 7a }", Yaml, false),
+            ("id,n\n101.0,a", Csv, true),
+            ("id,host,price\n007,10.0.0.0,1.05", Csv, false),
+            (r#"[{"id": 101.0, "n": "007"}]"#, Json, false),
+            (r#"[{"lower(key)": "a"}]"#, Json, true),
+        ] {
+            let list = tenure_document::list::text::parse(text.as_bytes(), format, "", "").unwrap();
+            assert_eq!(may_be_misread(&list), expected, "{text}");
+        }
     }
 
     #[test]

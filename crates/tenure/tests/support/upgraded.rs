@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Output},
     time::Instant,
 };
 
@@ -121,11 +121,15 @@ fn sink(dir: &Path) -> Connection {
 
 /// Runs a command against the fleet's node and with its environment. Asserts that it succeeds, and returns its output.
 pub(crate) fn succeeds(fleet: &Fleet, line: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(line.split_whitespace()).current_dir(fleet.dir()).envs(fleet.plan_of(0).env.clone());
-    let output = command.env("TENURE_SERVER", fleet.api(0).address().to_string()).output().expect("the command runs");
+    let output = run(fleet, line);
     assert!(output.status.success(), "tenure {line}: {output:?}");
     String::from_utf8(output.stdout).expect("UTF-8")
+}
+
+pub(crate) fn run(fleet: &Fleet, line: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.args(line.split_whitespace()).current_dir(fleet.dir()).envs(fleet.plan_of(0).env.clone());
+    command.env("TENURE_SERVER", fleet.api(0).address().to_string()).output().expect("the command runs")
 }
 
 pub(crate) fn read_json(path: &Path) -> Value {

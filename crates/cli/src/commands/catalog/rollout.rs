@@ -29,7 +29,7 @@ pub(in crate::commands) struct RolloutOptions {
     #[arg(long, value_name = "HARM", value_delimiter = ',')]
     accept: Vec<Harm>,
     /// Apply a catalog even if it is a version that was rolled back. Without this option, such a version is refused
-    /// with exit code 4. The option also releases the rows that a catalog has held since an upgrade.
+    /// with exit code 4. The option also releases a list that is held since an upgrade.
     #[arg(long)]
     force: bool,
 }

@@ -33,7 +33,7 @@ impl Reader {
             return None;
         }
         let (state, mut sync) = (case.known.state, case.sync.clone());
-        sync.is_list_confirmed |= !self.survey.may_be_misread;
+        sync.is_list_confirmed = true;
         let mut put = self.creations(state);
         if put.is_empty() {
             put = writable(state, self.released(case));

@@ -167,18 +167,17 @@ impl Reader {
             other @ (Reading::Next(_) | Reading::UnderWay) => return self.reading = other,
         };
         (self.reads_completed, self.ended_at, self.report_at) = (Some(self.reads_requested), now, now);
-        let mut survey = match read {
+        let survey = match read {
             Ok(listing) => Survey::of(listing, &self.owner, document.adopt, known.state),
             Err(ListError(why)) => {
                 self.reading = Reading::Next(now.after(document.every.0.min(MAX_READ_RETRY_DELAY)));
                 return self.error = Some(why);
             }
         };
-        self.error = survey.rejection();
+        self.error = survey.rejection().or_else(|| survey.misreading(sync, known.state));
         if self.error.is_some() {
             return (self.survey.bad, self.survey.notices) = (survey.bad, survey.notices);
         }
-        survey.hold_misread_flows(sync, known.state);
         self.removals.read(now, &survey, document.removals);
         (self.survey, self.read_at) = (survey, Some(now));
         self.last_changes.clear();

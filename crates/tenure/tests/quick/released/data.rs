@@ -17,7 +17,7 @@ use crate::support::{
     recorded_metrics::{assert_has_the_released_metrics, series},
     upgraded::{
         NOW, THEN, Upgraded, WITH_CONNECTOR_FIXTURES, assert_complete, assert_keeps, assert_same_flows, extract, get,
-        read_json, rows, start_in, succeeds, unpack,
+        read_json, rows, run, start_in, succeeds, unpack,
     },
 };
 
@@ -189,7 +189,7 @@ async fn start_with_misread_rows(dir: &Path) -> Fleet {
     let fleet = start_in(dir, &[("TOKEN".to_owned(), "the-token-of-these-fixtures".to_owned())]).await;
     for (line, expected) in [
         ("flow why deep", "at most 127 levels deep"),
-        ("catalog show c", "c.7: held since the upgrade"),
+        ("catalog show c", "held since the upgrade, because it would change or remove flows such as c.6, c.7, c.5;"),
         ("flow why c.7", "c.7 is running"),
     ] {
         let is_shown = async || succeeds(&fleet, line).contains(expected);
@@ -197,10 +197,16 @@ async fn start_with_misread_rows(dir: &Path) -> Fleet {
     }
     // Three reads without its row would remove a flow.
     for _ in 0..4 {
-        assert!(succeeds(&fleet, "catalog read c").contains("3 flows, 4 bad rows"));
+        assert_is_held(&fleet, "catalog read c");
     }
     wait_for_flows(&fleet, &["c.5", "c.6", "c.7", "deep"], "t_1").await;
     fleet
+}
+
+fn assert_is_held(fleet: &Fleet, line: &str) {
+    let output = run(fleet, line);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("held since the upgrade"), "tenure {line}: {output:?}");
 }
 
 /// Waits until exactly these flows exist, and `c.5` has this table.
@@ -217,7 +223,7 @@ async fn wait_for_flows(fleet: &Fleet, ids: &[&str], table: &str) {
 async fn rows_that_version_0_2_0_read_differently_are_held_until_they_match_their_flows() {
     let dir = extract("0.2.0", "documents.tar.gz");
     let fleet = start_with_misread_rows(dir.path()).await;
-    let write_rows = |ids: &[u8]| {
+    let write_rows = |ids: &[&str]| {
         let rows = String::from_iter(ids.iter().map(|id| format!("- {{ id: {id}, name: 1, plan: 7 }}\n")));
         fs::write(dir.path().join("rows.yaml"), rows).expect("the rows are written");
     };
@@ -227,13 +233,13 @@ async fn rows_that_version_0_2_0_read_differently_are_held_until_they_match_thei
         [generation("c.5").await, generation("c.6").await, generation("c.7").await]
     };
     let before = generations().await;
-    write_rows(&[5, 6, 7]);
+    write_rows(&["5", "6", "7"]);
     assert_eq!(succeeds(&fleet, "catalog read c").trim(), "c read: 3 rows, 3 flows");
     assert_eq!(generations().await, before);
 
     // The check is not repeated.
-    write_rows(&[5, 6, 8]);
-    wait_for_flows(&fleet, &["c.5", "c.6", "c.8", "deep"], "t_1").await;
+    write_rows(&["5", "6", "008"]);
+    wait_for_flows(&fleet, &["c.008", "c.5", "c.6", "deep"], "t_1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -243,7 +249,7 @@ async fn apply_with_force_releases_the_rows_that_version_0_2_0_read_differently(
     let (path, catalog) = (dir.path().join("c.json"), get(fleet.api(0), "/v1/catalogs/c").await);
     fs::write(&path, catalog["spec"].to_string()).expect("the catalog is written");
     let apply = format!("apply -f {}", path.display());
-    assert!(succeeds(&fleet, &apply).contains("4 bad rows"));
+    assert_is_held(&fleet, &apply);
     succeeds(&fleet, &format!("{apply} --force"));
     wait_for_flows(&fleet, &["c.007", "c.5", "deep"], "t_01").await;
 }
