@@ -39,6 +39,7 @@ impl Wave {
             let shifted = |index: usize| index + usize::from(index >= at);
             self.weakened = self.weakened.iter().map(|(index, replay)| (shifted(*index), *replay)).collect();
             self.unplaceable = self.unplaceable.iter().copied().map(shifted).collect();
+            self.harmed_by_change = self.harmed_by_change.iter().copied().map(shifted).collect();
             self.carried = self.carried.iter().copied().map(shifted).chain([at]).collect();
         }
     }

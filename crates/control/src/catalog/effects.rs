@@ -62,7 +62,7 @@ pub(super) fn loses_nodes(old: &Document, new: &Document, state: &ClusterState) 
 }
 
 /// True if `new` filters records, and may select other ones than `old`.
-fn changes_filter(old: &Document, new: &Document) -> bool {
+pub(super) fn changes_filter(old: &Document, new: &Document) -> bool {
     let has_same_conditions = old.codec.conditions().eq(new.codec.conditions())
         && old.sink.routes().map(|it| it.conditions).eq(new.sink.routes().map(|it| it.conditions));
     let has_other_filter = new.codec.settings().other_filter().is_some() && old.codec != new.codec;

@@ -74,8 +74,9 @@ pub struct Wave {
     /// Whether the wave has failed. It still passes once its flows recover.
     #[serde(default)]
     pub has_failed: bool,
-    /// The indexes of the flows whose harm was clearly due to the change when the wave failed. A restart or a stop hides
-    /// such a harm, so any later harm of these flows is attributed to the change too.
+    /// The indexes of the flows whose every harm is attributed to the change. At first, these are the flows that get
+    /// another filter. Once the wave has failed, they are those whose harm was due to the change, because a restart or a
+    /// stop hides such a harm.
     #[serde(default)]
     pub harmed_by_change: BTreeSet<usize>,
     /// The earlier guarantee of each flow whose guarantee the change weakens, by the flow's index.

@@ -20,7 +20,7 @@ use super::{CatalogCase, reader::Reader};
 use crate::catalog::{
     Activity, Baseline, CatalogAction, CatalogSync, ChangedFields, HeldFlows, PendingWave, Rollout, Stamp, Wave,
     WaveKind,
-    effects::{is_weaker, loses_nodes},
+    effects::{changes_filter, is_weaker, loses_nodes},
     survey::is_kept_by,
     waves::{self, EVALUATION_DELAY, FIRST_WAVE_SIZE, MAX_PARKED, MAX_PARKED_FLOWS, WaveCase, WaveOutcome, WaveReport},
 };
@@ -162,6 +162,7 @@ impl Reader {
         let baselines = changes.iter().map(|(id, _)| baseline(id)).collect();
         let edits = || changes.iter().map(|(id, _)| documents(id)).enumerate();
         let weakened = edits().filter(|(_, (old, new))| questions_intent && is_weaker(new, guarantees(old).replay));
+        let refiltered = edits().filter(|(_, (old, new))| questions_intent && changes_filter(old, new));
         let unplaceable = edits().filter(|(_, (old, new))| loses_nodes(old, new, case.known.state));
         (!changes.is_empty()).then(|| Wave {
             flows: changes.iter().map(|(id, _)| FlowId::clone(id)).collect(),
@@ -171,7 +172,7 @@ impl Reader {
             baselines,
             columns,
             has_failed: false,
-            harmed_by_change: BTreeSet::new(),
+            harmed_by_change: refiltered.map(|(index, _)| index).collect(),
             carried: BTreeSet::new(),
             weakened: weakened.map(|(index, (old, _))| (index, guarantees(old).replay)).collect(),
             unplaceable: unplaceable.map(|(index, _)| index).collect(),

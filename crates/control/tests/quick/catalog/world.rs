@@ -69,7 +69,8 @@ fn document(number: u32, row: &str) -> Document {
     let source = json!({ "tcp": { "address": format!("h:{port}") } });
     let table = if port == "moved" { "other" } else { "t" };
     let sink = json!({ "path": "f.db", "table": table, "columns": { "price": "/price" } });
-    let flow = json!({ "id": id(number), "labels": { "l": label }, "params": params, "source": source, "codec": { "ndjson": {} }, "sink": { "sqlite": sink } });
+    let codec = if port.starts_with("where") { json!({ "where": { "/type": port } }) } else { json!({}) };
+    let flow = json!({ "id": id(number), "labels": { "l": label }, "params": params, "source": source, "codec": { "ndjson": codec }, "sink": { "sqlite": sink } });
     serde_json::from_value(flow).unwrap()
 }
 
@@ -206,7 +207,8 @@ impl World {
     }
 
     /// Returns what a flow has stored. It is down on port 2. On the ports `empty`, `rejects`, `filters` and `silent`, it
-    /// has that fault, and on `slow` it stores a row each minute. Otherwise it stores a row each second.
+    /// has that fault, and on `slow` it stores a row each minute. Otherwise it stores a row each second. The ports
+    /// `where-right` and `where-wrong` come with a filter, which passes all records or none.
     fn output(&self, id: &FlowId) -> Option<FlowOutput> {
         let flow = self.state.flows.get(id).filter(|flow| flow.value.desired == Desired::Run)?;
         let own_port = &flow.value.document.source.get::<Tcp>()?.address["h:".len()..];
@@ -217,7 +219,7 @@ impl World {
             "silent" => none,
             "slow" => RecordCounts { rows: seconds / 60, ..none },
             "rejects" => RecordCounts { rows: seconds / 2, rejected: seconds / 2, ..none },
-            "filters" => RecordCounts { filtered: seconds, ..none },
+            "filters" | "where-wrong" => RecordCounts { filtered: seconds, ..none },
             _ => RecordCounts { rows: seconds, ..none },
         };
         let unfilled = ColumnSet::of((port == "empty").then_some(0));
