@@ -224,7 +224,8 @@ fn catalogs(app: &Shared, registry: &mut Registry) {
     });
     register(
         "catalog_held",
-        "Number of flow removals and changes that are held until an operator approves them",
-        |line| (line.held_removals + line.held_changes) as f64,
+        "Number of flow removals and changes that are held until an operator approves them. A failed wave counts as \
+         at least one change",
+        |line| (line.held_removals + line.held_changes.max(line.wave_failure.is_some().into())) as f64,
     );
 }

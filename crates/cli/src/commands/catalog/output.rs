@@ -5,6 +5,7 @@ use std::time::Duration;
 use tenure_api::views::{
     BadRowView, CatalogLine, CatalogView, HarmView, HeldView, PreviewView, RolloutState, RolloutView,
 };
+use tenure_control::catalog::Harm;
 
 use crate::commands::{
     failure::Failure,
@@ -71,7 +72,11 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
     }));
     facts.extend(view.failed_wave.iter().chain(&view.earlier_failed_waves).map(|held| {
         let is_only = view.earlier_failed_waves.is_empty();
-        let changes = if is_only { count(line.held_changes, "change") } else { "changes".to_owned() };
+        let changes = match line.held_changes {
+            0 => "further changes".to_owned(),
+            number if is_only => count(number, "change"),
+            _ => "changes".to_owned(),
+        };
         let fields = if held.fields.is_empty() { String::new() } else { format!(" to {}", abbreviated(&held.fields)) };
         let (fields, flows) = (printable(&fields), abbreviated(&held.flows));
         let mut lines = vec![format!("{changes}{fields}, because a wave has failed in {flows}")];
@@ -80,11 +85,20 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
             fix the template or the rows";
         lines.push(remedy.to_owned());
         let undo = format!("to undo the change: tenure catalog rollback {}", line.name);
-        lines.extend(line.rollout.is_some().then_some(undo));
+        if line.rollout.is_some() {
+            lines.push(undo);
+            lines.extend(rewind_advice(held).map(str::to_owned));
+        }
         lines.push(format!("to continue anyway: {}", approve(held)));
         ("held", lines.join("\n"))
     }));
     show::facts(&facts)
+}
+
+/// Returns how to get the records back, if the flows of a failed wave have skipped some.
+pub(super) fn rewind_advice(wave: &HeldView) -> Option<&'static str> {
+    let has_skipped = wave.harms.iter().any(|it| matches!(it.code.parse(), Ok(Harm::Filtered | Harm::FewerRecords)));
+    has_skipped.then_some("to fetch the missed records again, roll back with --rewind, which you cannot add later")
 }
 
 pub(super) fn rollout(rollout: &RolloutView) -> String {
@@ -141,6 +155,7 @@ fn held(line: &CatalogLine) -> Option<String> {
     let both = [(line.held_removals, "removal"), (line.held_changes, "change")];
     let mut held: Vec<String> =
         both.iter().filter(|(number, _)| *number > 0).map(|(n, what)| count(*n, what)).collect();
+    held.extend((line.held_changes == 0 && line.wave_failure.is_some()).then(|| "failed wave".to_owned()));
     held.extend(line.paused.then(|| "paused".to_owned()));
     (!held.is_empty()).then(|| held.join(", "))
 }

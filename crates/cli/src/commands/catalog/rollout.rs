@@ -17,6 +17,9 @@ use crate::commands::{
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the coordinator has to continue a stopped rollout after `--accept`.
 const APPROVAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the status may still show held changes after a rollout has ended. The coordinator reports it periodically,
+/// and judges the failed wave again once its flows have restarted.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options for the catalogs among the documents.
 #[derive(clap::Args, Default)]
@@ -51,6 +54,7 @@ impl RolloutOptions {
         let is_edit = applied.outcome.outcome != "unchanged";
         let (mut may_recover, patience) = (true, if is_edit { RECOVERY_TIMEOUT } else { APPROVAL_TIMEOUT });
         let (mut readable_at, version) = (began, applied.status.as_ref().map(|line| line.version));
+        let mut rolling_at = began;
         let waited = loop {
             let view: CatalogView = match client.get(&["v1", "catalogs", &name], &[]).await {
                 Ok(view) => view,
@@ -65,13 +69,16 @@ impl RolloutOptions {
                 break Err(stopped(&name, "a rollback or another edit has replaced this version"));
             }
             let Some(rollout) = &view.line.rollout else {
-                let is_held = view.line.held_changes > 0 && is_edit;
-                break if is_held {
-                    Err(stopped(&name, "an earlier wave has failed, and holds the changes"))
-                } else {
-                    Ok(())
-                };
+                if view.line.held_changes == 0 || !is_edit {
+                    break Ok(());
+                }
+                if rolling_at.elapsed() > STATUS_TIMEOUT {
+                    break Err(stopped(&name, "an earlier wave has failed, and holds the changes"));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
             };
+            rolling_at = Instant::now();
             may_recover &= rollout.state == RolloutState::Stopped && began.elapsed() < patience;
             match (rollout.state, &view.failed_wave, &view.line.error) {
                 (RolloutState::Paused, ..) => break Err(stopped(&name, "the catalog is paused")),
@@ -103,6 +110,7 @@ fn harmed(name: &str, wave: &HeldView) -> Failure {
         "the rollout of {name} has stopped: {causes}\n  correct the catalog and apply it again, or run `tenure catalog \
          rollback {name}`; `tenure catalog show {name}` lists the flows"
     );
+    message.extend(output::rewind_advice(wave).map(|advice| format!("\n  {advice}")));
     let mut acceptable =
         Vec::from_iter(wave.harms.iter().map(|it| it.code.as_str()).filter(|code| code.parse::<Harm>().is_ok()));
     acceptable.dedup();

@@ -110,7 +110,7 @@ async fn a_mistyped_filter_that_is_applied_through_the_api_stops_in_the_first_wa
     shows(&node, "catalogs/c", json!({ "rollout": rollout, "held_changes": 8 })).await;
 
     node.write("document.json", catalog.to_string());
-    let stop = ["4 flows filter out far more records", "tenure catalog rollback c", "--accept filtered"];
+    let stop = ["4 flows filter out far more records", "tenure catalog rollback c", "--rewind", "--accept filtered"];
     prints(&node, "apply -f document.json --wait", 1, &stop);
     prints(&node, "catalog approve c null", 1, &["is not a digest"]);
     shows(&node, "catalogs/c", json!({ "rollout": rollout })).await;
@@ -123,7 +123,18 @@ async fn a_placement_that_no_node_satisfies_fails_even_the_last_wave_until_it_is
     node.write("document.json", catalog.to_string());
     let stop = ["3 flows now require labels that no node has", "correct the catalog", "--accept no_eligible_node"];
     prints(&node, "apply -f document.json --wait", 1, &stop);
+    prints(&node, "catalog ls", 0, &["failed wave"]);
     apply(&node, &catalog, "--wait --accept no_eligible_node");
+}
+
+#[tokio::test]
+async fn waiting_for_the_fix_of_a_stopped_rollout_succeeds() {
+    let (node, _feeds, catalog) = steady_flows(8).await;
+    let mut unplaceable = catalog.clone();
+    unplaceable["flow"]["placement"] = json!({ "require": { "zone": "nowhere" } });
+    node.write("document.json", unplaceable.to_string());
+    prints(&node, "apply -f document.json --wait", 1, &["--accept no_eligible_node"]);
+    apply(&node, &catalog, "--wait");
 }
 
 #[tokio::test]
