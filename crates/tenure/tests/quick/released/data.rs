@@ -147,15 +147,18 @@ async fn a_sealed_rejected_record_of_version_0_5_0_is_replayed_and_its_incident_
     let settings = flow.read("tenure.toml").replace(&format!("http://{RECORDED_ADDRESS}"), &receiver.url);
     fs::write(flow.path("tenure.toml"), settings).expect("the settings are written");
     let fleet = flow.start_node(&[]).await;
-    let messages = async |count: usize| {
+    // A slow restart of the flow can open another incident.
+    let wait_for_messages = async |expected: &[Value]| {
         let summary = |(_, body): (_, String)| {
             let message: Value = body.parse().expect("JSON");
-            json!([message["incident"], message["status"], message["reason"]["code"]])
+            (message["incident"] == 1).then(|| json!([message["status"], message["reason"]["code"]]))
         };
-        Vec::from_iter(receiver.gets("incidents", count).await.into_iter().map(summary))
+        let messages = || Vec::from_iter(receiver.posts("incidents").into_iter().filter_map(summary));
+        until("the incident's messages arrive", TIMEOUT, async || messages().len() >= expected.len()).await;
+        assert_eq!(messages(), expected);
     };
-    let [firing, resolved] = ["firing", "resolved"].map(|status| json!([1, status, "bad_records"]));
-    assert_eq!(messages(1).await[0], firing);
+    let messages = ["firing", "resolved"].map(|status| json!([status, "bad_records"]));
+    wait_for_messages(&messages[..1]).await;
 
     let rejected = get(fleet.api(0), "/v1/flows/f/rejected").await["records"].take();
     assert_eq!(rejected, read_json(&flow.path("rejected.json"))["records"]);
@@ -165,7 +168,7 @@ async fn a_sealed_rejected_record_of_version_0_5_0_is_replayed_and_its_incident_
     assert!(succeeds(&fleet, "flow rejected f --replay").contains("1 replayed"));
     assert_each_record_once(|sql| flow.query_sqlite(sql)).await;
     assert_eq!(flow.query_sqlite("SELECT topic FROM trades WHERE seq = 3"), "key-of-the-feed");
-    assert_eq!(messages(2).await, [firing, resolved]);
+    wait_for_messages(&messages).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
