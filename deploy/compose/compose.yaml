@@ -62,7 +62,7 @@ services:
       start_period: 60s
 
   feed:
-    image: python:3.13-slim
+    image: python:3.15-slim
     restart: unless-stopped
     command: [python3, /app/feed.py, "0.0.0.0:9001"]
     init: true

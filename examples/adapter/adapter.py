@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Translates a binary protocol into lines of JSON, for all flows of one Tenure node. Requires Python 3.11.
+"""Translates a binary protocol into lines of JSON, for all flows of one Tenure node. Requires Python 3.15.
 
 A flow connects and sends one line, such as {"meter": "17", "key": "k", "after": 41}. The adapter subscribes to that
 meter at the gateway, responds with {"type": "ready"}, and then writes one line for each reading. After a failure it

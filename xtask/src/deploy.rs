@@ -11,7 +11,7 @@ use crate::{
 pub(crate) const VARIABLE: &str = "TENURE_DEPLOY_TOOLS";
 /// The tools that are installed from conda-forge and PyPI.
 const PROGRAMS: [&str; 3] = ["docker-compose", "helm", "cfn-lint"];
-const PACKAGES: [&str; 4] = ["docker-compose=5", "kubernetes-helm=4", "python=3.13", "pip"];
+const PACKAGES: [&str; 4] = ["docker-compose=5", "kubernetes-helm=4", "python=3.15", "pip"];
 /// The cfn-lint version to install from AWS's own package on PyPI. The conda-forge builds 1.46 and 1.47 are broken:
 /// their launcher imports a module that does not exist.
 const CFN_LINT: &str = "cfn-lint>=1.40,<2";

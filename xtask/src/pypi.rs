@@ -34,7 +34,7 @@ pub(crate) fn python_with_all(packages: &[(&str, &str)], modules: &str, variable
         .and_then(|()| steps::run(name, &python, &install))
         .map_err(|Failed(why)| {
             Failed(format!(
-                "{why}\nThis task needs {package} from PyPI, and Python 3.11 or later. To use your own \
+                "{why}\nThis task needs {package} from PyPI, and Python 3.15 or later. To use your own \
                  installation, set {variable} to its Python interpreter."
             ))
         })?;

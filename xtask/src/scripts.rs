@@ -13,15 +13,15 @@ const UNCHECKED: &str = include_str!("../unchecked-scripts.txt");
 /// Directories that hold no source files of the project.
 const GENERATED: [&str; 4] = [".git", "node_modules", "target", "tenure-data"];
 
-const PYTHON_PACKAGES: [(&str, &str); 2] = [("ruff", "0.17.8"), ("mypy", "2.5.0")];
+const PYTHON_PACKAGES: [(&str, &str); 2] = [("ruff", "0.17.9"), ("mypy", "2.5.0")];
 const PYTHON_VARIABLE: &str = "TENURE_LINT_PYTHON";
 const NPM_PACKAGES: [&str; 5] =
-    ["eslint@10.17.0", "@eslint/js@10.0.1", "globals@17.16.0", "typescript@5.9.3", "@types/node@20.19.0"];
+    ["eslint@10.17.0", "@eslint/js@10.0.1", "globals@17.16.0", "typescript@7.1.2", "@types/node@26.6.13"];
 const ESLINT_CONFIG: &str = r#"import js from "@eslint/js";
 import globals from "globals";
 export default [js.configs.recommended, { languageOptions: { globals: { ...globals.browser, ...globals.node } } }];
 "#;
-const TSC_OPTIONS: &str = "--noEmit --allowJs --checkJs --strict --skipLibCheck --pretty false --target es2023 \
+const TSC_OPTIONS: &str = "--noEmit --allowJs --checkJs --strict --skipLibCheck --pretty false --target esnext \
     --module preserve --moduleDetection force";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
