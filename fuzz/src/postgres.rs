@@ -139,7 +139,7 @@ fn double(number: &str) -> f64 {
 /// A `numeric` in binary, as the nearest float: groups of four digits, the first of which stands for
 /// so many powers of ten thousand.
 fn decimal(value: &[u8]) -> f64 {
-    let parts: Vec<i16> = value.chunks_exact(2).map(|two| i16::from_be_bytes([two[0], two[1]])).collect();
+    let parts: Vec<i16> = value.as_chunks::<2>().0.iter().map(|two| i16::from_be_bytes(*two)).collect();
     let [groups, weight, sign, _scale, digits @ ..] = &parts[..] else { panic!("{value:?} has no head") };
     assert_eq!(digits.len(), *groups as usize);
     assert!(digits.iter().all(|group| (0..10_000).contains(group)));

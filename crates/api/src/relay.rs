@@ -125,7 +125,7 @@ async fn forward(State(relay): State<Arc<Relay>>, request: Request) -> Response 
     }
     // Only a server restricts a response to the labels of a token.
     let sees_all = request.extensions().get::<Access>().is_none_or(|access| access.labels.is_empty());
-    let path = Some(request.uri().path().to_owned()).filter(|_| request.method() == Method::GET && sees_all);
+    let path = (request.method() == Method::GET && sees_all).then(|| request.uri().path().to_owned());
     // A request to a frozen server takes a long time to time out. If no server has responded after a short delay, try
     // to respond from this node's own state.
     let meanwhile = async {

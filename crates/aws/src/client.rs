@@ -30,6 +30,7 @@ const METADATA_VARIABLES: [&str; 2] = ["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AW
 /// Creates the client. It follows no redirects, because requests carry credentials.
 pub(crate) fn new(environment: &Environment, connect_timeout: Duration) -> Result<Client, Misconfigured> {
     let failed = |error: &dyn std::error::Error| Misconfigured(format!("cannot set up a client for AWS: {error}"));
+    #[expect(deprecated, reason = "rustls recommends aws-lc, which takes minutes to build")]
     let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
     let tls = tls.with_root_certificates(authorities(environment)?).with_no_client_auth();

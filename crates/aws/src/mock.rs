@@ -90,6 +90,7 @@ pub(crate) fn refused(code: &str, message: &str) -> String {
 
 /// Returns a client with no trusted certificate authorities, so it can only connect to plain-HTTP mocks.
 pub(crate) fn client() -> Client {
+    #[expect(deprecated, reason = "rustls recommends aws-lc, which takes minutes to build")]
     let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap();
     let tls = tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth();

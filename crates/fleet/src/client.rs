@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use reqwest::{Client, ClientBuilder, Method, Response, header::CONTENT_TYPE};
-use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -311,7 +311,7 @@ fn sum(text: &str, name: &str) -> Option<f64> {
 
 /// Returns a client builder for plain HTTP. It has no root certificates, so any TLS connection fails.
 fn plain() -> ClientBuilder {
-    let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let tls = ClientConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()));
     let tls = tls.with_safe_default_protocol_versions().expect("the ring provider supports the default TLS versions");
     let tls = tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
     Client::builder().no_proxy().tls_backend_preconfigured(tls)

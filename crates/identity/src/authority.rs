@@ -13,7 +13,6 @@ use rustls::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::ring as provider,
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor, UnixTime},
     server::WebPkiClientVerifier,
     version::{TLS12, TLS13},
@@ -70,7 +69,7 @@ fn name_of(authority: &[u8]) -> String {
 /// Fails only if key or certificate generation fails, which is not expected.
 pub fn tls_configs(node: &str, names: &[String], secrets: &Secrets) -> Result<TlsConfigs, IdentityError> {
     let authorities = secrets.iter().map(authority).collect::<Result<Vec<_>, _>>()?;
-    let (roots, provider) = (Arc::new(roots(&authorities)?), Arc::new(provider::default_provider()));
+    let (roots, provider) = (Arc::new(roots(&authorities)?), Arc::new(tenure_system::tls::provider()));
     let (chain, key) = certificate(&authorities, node, &[PEER_NAME.to_owned()], &PKCS_ED25519)?;
     let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13])?;
@@ -174,14 +173,14 @@ fn system() -> RootCertStore {
 }
 
 fn client_of_roots(roots: RootCertStore) -> ClientConfig {
-    let client = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
+    let client = ClientConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()));
     let client =
         client.with_safe_default_protocol_versions().expect("the ring provider supports the default TLS versions");
     client.with_root_certificates(roots).with_no_client_auth()
 }
 
 fn client_that_trusts(cluster: RootCertStore, system: RootCertStore) -> Result<ClientConfig, IdentityError> {
-    let provider = Arc::new(provider::default_provider());
+    let provider = Arc::new(tenure_system::tls::provider());
     let verifier = |roots: RootCertStore| {
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build()
     };

@@ -15,7 +15,6 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerifier as _},
         verify_server_name,
     },
-    crypto::ring as provider,
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{
         ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
@@ -79,7 +78,7 @@ impl CertificateFiles {
         let ends = |file: &PathBuf| {
             let all = pem::certificates("", &file.display().to_string()).unwrap_or_default().into_iter();
             let all = all.filter_map(|der| Certificate::from_der(&der).ok());
-            all.map(|it| it.tbs_certificate.validity.not_after.to_unix_duration().as_secs())
+            all.map(|it| it.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
         };
         ends(&self.cert).chain(self.ca.as_ref().and_then(|ca| ends(ca).max())).min()
     }
@@ -89,7 +88,7 @@ impl CertificateFiles {
     /// # Errors
     /// Fails if a file cannot be read or is invalid.
     pub(crate) fn apply_to(&self, ends: &mut TlsConfigs) -> Result<(), IdentityError> {
-        let provider = Arc::new(provider::default_provider());
+        let provider = Arc::new(tenure_system::tls::provider());
         let [cert, key] = [&self.cert, &self.key].map(|file| file.display().to_string());
         let certified_key = Arc::new(pem::own(("tls-cert", &cert), ("tls-key", &key), &provider)?);
         let mut api = ServerConfig::clone(&ends.api);

@@ -71,7 +71,7 @@ impl CertificateVerifier {
     /// Returns the trusted certificates that may issue other certificates and satisfy `wanted`.
     fn issuers(&self, wanted: impl Fn(&TbsCertificate) -> bool) -> RootCertStore {
         let is_issuer =
-            |der: &&CertificateDer<'_>| read(der).is_some_and(|it| may_issue(&it) && wanted(&it.tbs_certificate));
+            |der: &&CertificateDer<'_>| read(der).is_some_and(|it| may_issue(&it) && wanted(it.tbs_certificate()));
         let mut issuers = RootCertStore::empty();
         issuers.add_parsable_certificates(self.trusted.iter().filter(is_issuer).cloned());
         issuers
@@ -85,10 +85,11 @@ impl CertificateVerifier {
         host: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
-        let certificate = read(presented).ok_or(CertificateError::BadEncoding)?.tbs_certificate;
+        let certificate = read(presented).ok_or(CertificateError::BadEncoding)?;
+        let certificate = certificate.tbs_certificate();
         // If the server presents a certificate that is itself in the trusted file, no issuer is needed.
         if !self.trusted.contains(presented) && !self.is_v1_from_trusted_ca(presented, now) {
-            if certificate.version == Version::V1 && intermediates.is_empty() {
+            if certificate.version() == Version::V1 && intermediates.is_empty() {
                 return Err(CertificateError::UnknownIssuer);
             }
             let algorithms = self.provider.signature_verification_algorithms.all;
@@ -101,8 +102,8 @@ impl CertificateVerifier {
                 return Err(if is_outdated { CA_VALIDITY_ERROR } else { to_certificate_error(error) });
             }
         }
-        is_current(&certificate, now)?;
-        if self.check == Check::IssuerAndName && !matches_host(&certificate, host) {
+        is_current(certificate, now)?;
+        if self.check == Check::IssuerAndName && !matches_host(certificate, host) {
             return Err(CertificateError::NotValidForName);
         }
         Ok(())
@@ -113,22 +114,22 @@ impl CertificateVerifier {
     /// rustls cannot parse version 1 certificates. They contain only names, dates and a key, and have no extensions
     /// that could restrict their use. It is therefore enough to check the names, the dates and the CA's signature.
     fn is_v1_from_trusted_ca(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
-        let Some(certificate) = read(presented).filter(|c| c.tbs_certificate.version == Version::V1) else {
+        let Some(certificate) = read(presented).filter(|c| c.tbs_certificate().version() == Version::V1) else {
             return false;
         };
-        let (Ok(signed), Some(way)) =
-            (certificate.tbs_certificate.to_der(), algorithm_id(&certificate.signature_algorithm))
-        else {
+        // Encoding the parsed certificate again could change the spelling of its dates.
+        let signed = Vec::<Any>::from_der(presented).ok().and_then(|parts| parts.first()?.to_der().ok());
+        let (Some(signed), Some(way)) = (signed, algorithm_id(certificate.signature_algorithm())) else {
             return false;
         };
         let all = self.provider.signature_verification_algorithms.all;
         let algorithms: Vec<_> = all.iter().copied().filter(|a| *a.signature_alg_id() == way[..]).collect();
         let issuer = |issuer: Certificate| {
-            let key = &issuer.tbs_certificate.subject_public_key_info;
+            let key = issuer.tbs_certificate().subject_public_key_info();
             may_issue(&issuer)
-                && issuer.tbs_certificate.subject == certificate.tbs_certificate.issuer
-                && is_current(&issuer.tbs_certificate, now).is_ok()
-                && is_signed(&algorithms, key, &signed, certificate.signature.raw_bytes())
+                && issuer.tbs_certificate().subject() == certificate.tbs_certificate().issuer()
+                && is_current(issuer.tbs_certificate(), now).is_ok()
+                && is_signed(&algorithms, key, &signed, certificate.signature().raw_bytes())
         };
         self.trusted.iter().filter_map(read).any(issuer)
     }
@@ -168,10 +169,11 @@ impl ServerCertVerifier for CertificateVerifier {
         presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let key = read(presented).ok_or(CertificateError::BadEncoding)?.tbs_certificate.subject_public_key_info;
+        let certificate = read(presented).ok_or(CertificateError::BadEncoding)?;
+        let key = certificate.tbs_certificate().subject_public_key_info();
         let ways = self.provider.signature_verification_algorithms.mapping;
         let algorithms = ways.iter().find(|(scheme, _)| *scheme == signed.scheme).map_or(&[][..], |(_, all)| all);
-        match is_signed(algorithms, &key, message, signed.signature()) {
+        match is_signed(algorithms, key, message, signed.signature()) {
             true => Ok(HandshakeSignatureValid::assertion()),
             false => Err(CertificateError::BadSignature.into()),
         }
@@ -183,7 +185,7 @@ impl ServerCertVerifier for CertificateVerifier {
         presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let key = read(presented).and_then(|c| c.tbs_certificate.subject_public_key_info.to_der().ok());
+        let key = read(presented).and_then(|c| c.tbs_certificate().subject_public_key_info().to_der().ok());
         let key = SubjectPublicKeyInfoDer::from(key.ok_or(CertificateError::BadEncoding)?);
         // Only the certificate's public key is needed here, so this works for any certificate version.
         verify_tls13_signature_with_raw_key(message, &key, signed, &self.provider.signature_verification_algorithms)
@@ -236,9 +238,9 @@ fn remedy(error: &CertificateError, presented: &CertificateDer<'_>, host: &Serve
             )
         }
         _ => {
-            let what = match read(presented).map(|certificate| certificate.tbs_certificate) {
-                Some(certificate) if certificate.version != Version::V3 => "it is a version 1 certificate".to_owned(),
-                Some(certificate) if is_authority(&certificate) == Some(true) => {
+            let what = match read(presented).as_ref().map(Certificate::tbs_certificate) {
+                Some(certificate) if certificate.version() != Version::V3 => "it is a version 1 certificate".to_owned(),
+                Some(certificate) if is_authority(certificate) == Some(true) => {
                     "it is a CA certificate, with CA:TRUE".to_owned()
                 }
                 _ => error.to_string(),
@@ -264,19 +266,19 @@ fn read(der: &CertificateDer<'_>) -> Option<Certificate> {
 
 /// Returns the certificate's CA flag, or `None` if it has no basic constraints, as is the case for older certificates.
 fn is_authority(certificate: &TbsCertificate) -> Option<bool> {
-    certificate.get::<BasicConstraints>().ok()?.map(|(_, constraints)| constraints.ca)
+    certificate.get_extension::<BasicConstraints>().ok()?.map(|(_, constraints)| constraints.ca)
 }
 
 /// Returns true if a trusted certificate may issue other certificates. This requires the certificate's CA flag to be
 /// set. Version 1 certificates have no CA flag, so they count as CAs if they are self-signed.
 fn may_issue(certificate: &Certificate) -> bool {
-    let certificate = &certificate.tbs_certificate;
-    let is_root = certificate.version == Version::V1 && certificate.issuer == certificate.subject;
+    let certificate = certificate.tbs_certificate();
+    let is_root = certificate.version() == Version::V1 && certificate.issuer() == certificate.subject();
     is_authority(certificate).unwrap_or(is_root)
 }
 
 fn is_current(certificate: &TbsCertificate, now: UnixTime) -> Result<(), CertificateError> {
-    let (from, until) = (certificate.validity.not_before, certificate.validity.not_after);
+    let (from, until) = (certificate.validity().not_before, certificate.validity().not_after);
     match now.as_secs() {
         now if now < from.to_unix_duration().as_secs() => Err(CertificateError::NotValidYet),
         now if now > until.to_unix_duration().as_secs() => Err(CertificateError::Expired),
@@ -287,7 +289,7 @@ fn is_current(certificate: &TbsCertificate, now: UnixTime) -> Result<(), Certifi
 /// Returns true if the certificate is valid for `host`. The common name is only used if there is no alternative name of
 /// the same type (DNS name or IP address) as `host`.
 fn matches_host(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
-    let Ok(alternative) = certificate.get::<SubjectAltName>() else { return false };
+    let Ok(alternative) = certificate.get_extension::<SubjectAltName>() else { return false };
     let alternative = alternative.map(|(_, names)| names.0).unwrap_or_default();
     let of_its_kind = alternative.iter().filter_map(|name| match (name, host) {
         (GeneralName::DnsName(name), ServerName::DnsName(host)) => Some(covers(name.as_str(), host.as_ref())),
@@ -297,7 +299,7 @@ fn matches_host(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
         _ => None,
     });
     of_its_kind.reduce(|one, other| one || other).unwrap_or_else(|| {
-        let names = certificate.subject.0.iter().flat_map(|part| part.0.iter()).filter(|part| part.oid == CN);
+        let names = certificate.subject().iter().filter(|part| part.oid == CN);
         let mut names = names.filter_map(|name| std::str::from_utf8(name.value.value()).ok());
         names.any(|name| match host {
             ServerName::DnsName(host) => covers(name, host.as_ref()),

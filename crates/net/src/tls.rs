@@ -3,7 +3,7 @@
 use std::{collections::HashMap, fmt, io::ErrorKind, path::Path, sync::Arc, time::SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
-use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::ServerName};
+use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_system::pem;
 use tokio::{
@@ -118,7 +118,7 @@ fn source_failed(detail: String) -> Reason {
 }
 
 fn client(files: &Files) -> Result<ClientConfig, String> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(tenure_system::tls::provider());
     let mut system = RootCertStore::empty();
     // Skip invalid system certificates rather than failing.
     system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

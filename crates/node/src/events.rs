@@ -262,10 +262,9 @@ impl Event {
                 }
                 _ => ("flow.restarted", "restart requested".to_owned()),
             },
-            (Some(b), Some(a)) if b.requested_node != a.requested_node => match &a.requested_node {
-                Some(node) => ("flow.wished", format!("move to {node} requested")),
-                None => return None,
-            },
+            (Some(b), Some(a)) if b.requested_node != a.requested_node => {
+                ("flow.wished", format!("move to {} requested", a.requested_node.as_ref()?))
+            }
             (Some(b), Some(a)) if b.document != a.document => ("flow.updated", "document replaced".to_owned()),
             (Some(b), Some(a)) if a.acknowledged.is_some() && b.acknowledged != a.acknowledged => {
                 ("flow.acknowledged", "missing records acknowledged".to_owned())

@@ -264,7 +264,7 @@ mod tests {
         for length in [0, 127, 128, 300, 16_383, 16_384] {
             let (text, mut queue) = ("x".repeat(length), EntryQueue::default());
             queue.push(&FeedEntry::Frame(Frame { bytes: text.as_bytes().into(), defect: None }));
-            let expected = postcard::to_extend(&(0_u8, 0_u64, text.as_bytes()), Vec::new()).unwrap();
+            let expected = postcard::to_vec(&(0_u8, 0_u64, text.as_bytes())).unwrap();
             assert_eq!(queue.as_bytes(), expected);
             queue.push(&FeedEntry::Position(b"7"));
             assert_eq!(Vec::from_iter(queue.texts()), [(&*text, expected.len())]);

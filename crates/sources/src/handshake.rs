@@ -125,8 +125,7 @@ impl Request<'_> {
              Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n"
         );
         let offered = subprotocols.join(", ");
-        let subprotocol =
-            Some(("Sec-WebSocket-Protocol", offered.as_str())).filter(|_| !offered.is_empty()).into_iter();
+        let subprotocol = (!offered.is_empty()).then_some(("Sec-WebSocket-Protocol", offered.as_str())).into_iter();
         let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         for (name, value) in subprotocol.chain(headers) {
             text.push_str(&format!("{name}: {value}\r\n"));

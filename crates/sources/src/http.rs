@@ -418,7 +418,7 @@ impl<'d> Get<'d> {
         let framing = match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {
                 let rises = codec.position().is_some_and(|it| it.increases());
-                let inherited = Some(self.last_id).filter(|_| !(rises && self.document.resumes_by_event_id()));
+                let inherited = (!(rises && self.document.resumes_by_event_id())).then_some(self.last_id);
                 let mut events = Events::new(max_bytes, inherited);
                 events.resumes_by_id = self.document.resumes_by_event_id();
                 Framing::Events(events)

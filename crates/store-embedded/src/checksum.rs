@@ -23,10 +23,9 @@ pub(crate) enum Unreadable {
 
 /// Encodes a value as a checksummed record. `place` identifies the table and key under which the record will be stored.
 pub(crate) fn seal<T: Serialize>(place: &[u8], value: &T) -> Vec<u8> {
-    write_checksum(
-        place,
-        postcard::to_extend(value, vec![FORMAT, 0, 0, 0, 0]).expect("encoding plain data in memory cannot fail"),
-    )
+    let mut record = vec![FORMAT, 0, 0, 0, 0];
+    postcard::to_extend(value, &mut record).expect("encoding plain data in memory cannot fail");
+    write_checksum(place, record)
 }
 
 /// Wraps an arbitrary payload in a checksummed record. `place` identifies the table and key under which the record will

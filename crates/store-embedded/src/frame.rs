@@ -19,7 +19,8 @@ const TLS_ALERT: u8 = 21;
 
 /// Encodes a value as a frame, including the length prefix.
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    let frame = postcard::to_extend(value, vec![0; HEADER_LEN]).map_err(io::Error::other)?;
+    let mut frame = vec![0; HEADER_LEN];
+    postcard::to_extend(value, &mut frame).map_err(io::Error::other)?;
     finish(frame)
 }
 

@@ -201,7 +201,7 @@ fn entry_of(index: u64, command: Command) -> Entry {
 }
 
 fn encoded<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_allocvec(value).unwrap_or_default()
+    postcard::to_vec(value).unwrap_or_default()
 }
 
 fn twice<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<[Vec<u8>; 2]> {

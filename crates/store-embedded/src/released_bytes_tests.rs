@@ -85,7 +85,7 @@ fn decoded<T: DeserializeOwned>(hex: &str) -> T {
 
 #[track_caller]
 fn assert_bytes(value: &impl Serialize, hex: &str) {
-    assert_eq!(postcard::to_allocvec(value).unwrap(), bytes(hex));
+    assert_eq!(postcard::to_vec(value).unwrap(), bytes(hex));
 }
 
 /// Checks that openraft's `value` is written as `hex` through Tenure's type `F`, and that `hex` is read as `value`.

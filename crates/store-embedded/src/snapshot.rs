@@ -239,7 +239,7 @@ impl Snapshots {
 
 /// Encodes a snapshot file in two parts: everything up to and including the header's checksum, and the body.
 pub(crate) fn encode(content: &Content) -> io::Result<[Vec<u8>; 2]> {
-    let body = postcard::to_allocvec(&content.state).map_err(io::Error::other)?;
+    let body = postcard::to_vec(&content.state).map_err(io::Error::other)?;
     let header = Header {
         last: content.last.into(),
         membership: content.membership.clone().into(),
@@ -247,7 +247,7 @@ pub(crate) fn encode(content: &Content) -> io::Result<[Vec<u8>; 2]> {
         body_len: body.len() as u64,
         body_crc: crc32c::crc32c(&body),
     };
-    let header = postcard::to_allocvec(&header).map_err(io::Error::other)?;
+    let header = postcard::to_vec(&header).map_err(io::Error::other)?;
     let start = [&MAGIC[..], &[FORMAT], &(header.len() as u32).to_le_bytes()].concat();
     Ok([[&start[..], &header, &crc32c::crc32c(&header).to_le_bytes()].concat(), body])
 }

@@ -57,7 +57,9 @@ pub enum Unreadable {
 
 /// Encodes the body of a row, prefixed with the format version.
 pub(crate) fn encode(content: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(content, vec![FORMAT_VERSION]).expect("encoding plain data into memory cannot fail")
+    let mut entry = vec![FORMAT_VERSION];
+    postcard::to_extend(content, &mut entry).expect("encoding plain data into memory cannot fail");
+    entry
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Unreadable> {

@@ -40,8 +40,8 @@ mod tests {
     fn a_value_is_encoded_like_a_sequence_of_bytes() {
         let bytes: Vec<u8> = (0..=255).collect();
         let op = Op::Put("key".into(), bytes.as_slice().into(), None);
-        let encoded = postcard::to_allocvec(&(0u32, "key", bytes, None::<LeaseId>)).unwrap();
-        assert_eq!(postcard::to_allocvec(&op).unwrap(), encoded);
+        let encoded = postcard::to_vec(&(0u32, "key", bytes, None::<LeaseId>)).unwrap();
+        assert_eq!(postcard::to_vec(&op).unwrap(), encoded);
         assert_eq!(postcard::from_bytes::<Op>(&encoded).unwrap(), op);
     }
 }

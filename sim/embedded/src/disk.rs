@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, io, path::Path, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
-use tenure_store_embedded::{DirLock, FileHandle, Filesystem, LogBackend, StorageBackend};
+use tenure_store_embedded::{BackendError, DirLock, FileHandle, Filesystem, LogBackend, StorageBackend};
 
 use crate::{clock::Pulse, dice::Dice};
 
@@ -572,23 +572,23 @@ impl FileHandle for Open {
 }
 
 impl StorageBackend for Open {
-    fn len(&self) -> io::Result<u64> {
-        self.size()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.size()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.read_at(out, offset)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.read_at(out, offset)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.set_size(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.set_size(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.write_at(data, offset)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.write_at(data, offset)?)
     }
 }

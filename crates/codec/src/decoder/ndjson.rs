@@ -419,7 +419,7 @@ impl<'t> Found<'_, 't> {
             }
             (ValueTarget::Condition(at), first) => {
                 let text = if *first == b'"' { unquoted(raw)? } else { raw.text.into() };
-                let holds = self.conditions[at].include(Some(&*text).filter(|_| *first != b'n'));
+                let holds = self.conditions[at].include((*first != b'n').then_some(&*text));
                 self.met = self.met & !(1 << at) | u64::from(holds) << at;
                 return Some(());
             }

@@ -433,7 +433,7 @@ impl Records {
                 if self.needs_branch_identity() {
                     self.identify_branches(&mut for_identity, path, limit);
                 }
-                self.record(record, Some(&values.rows).filter(|_| is_wanted), is_wanted, reading)
+                self.record(record, is_wanted.then_some(&values.rows), is_wanted, reading)
             } else {
                 self.monitors.note_unnumbered(1);
                 reading.reject(Rejected::too_long(record.as_bytes(), record.len() as u64, "max_line"));

@@ -110,7 +110,7 @@ fn connections(lines: &[Line], quote: &str) -> Vec<Vec<u8>> {
                 continue;
             }
         };
-        all.last_mut().unwrap().extend(text.into_iter().chain([b'\n']));
+        all.last_mut().unwrap().extend(text.into_iter().chain(*b"\n"));
     }
     all
 }

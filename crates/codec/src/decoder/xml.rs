@@ -20,7 +20,7 @@ pub(super) fn children<'t>(values: &[Raw<'t>], part: &str) -> Vec<Raw<'t>> {
     let index = part.parse::<usize>().ok().filter(|index| index.to_string() == part);
     let (mut found, mut prefixed, mut numbered, mut count) = (Vec::new(), Vec::new(), None, 0);
     for_each_element(values, |element| {
-        numbered = numbered.or(Some(element).filter(|_| index == Some(count)));
+        numbered = numbered.or((index == Some(count)).then_some(element));
         count += 1;
         let before = found.len();
         if part == TEXT && element.text.starts_with('"') {

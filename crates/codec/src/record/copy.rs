@@ -38,9 +38,10 @@ impl BatchCopy {
         let head: Head<'_> = (batch.position.as_ref().map(|position| &*position.0), batch.tag);
         let spans = originals.as_deref().map_or(&[][..], Originals::spans);
         let contents = (head, batch.is_during_replay, text, cells, width, spans);
-        let packed = postcard::to_extend(&contents, Vec::with_capacity(text.len() + 8 * cells.len() + 64));
+        let mut packed = Vec::with_capacity(text.len() + 8 * cells.len() + 64);
+        postcard::to_extend(&contents, &mut packed).expect("plain values can be serialised");
         // A new allocation has no spare room, unlike one that is shrunk.
-        let bytes = Box::from(packed.expect("plain values can be serialised").as_slice());
+        let bytes = Box::from(packed.as_slice());
         BatchCopy(Form::Packed { bytes, shared_context: originals.as_deref().and_then(Originals::without_spans) })
     }
 

@@ -157,7 +157,7 @@ impl Wave {
                 possible.entry(index).or_default().push(harm);
             }
         }
-        // A wave does not wait for a few slow feeds.
+        // A wave does not wait for the few slow feeds of a label.
         let is_telling = |index: &usize| {
             certain.contains_key(index)
                 || self.baselines.get(*index).and_then(Option::as_ref).is_some_and(Baseline::is_fast)

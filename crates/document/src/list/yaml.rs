@@ -22,8 +22,8 @@ pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, ListError> {
     let mut json = None;
     loop {
         match reader.next()? {
-            Event::StreamEnd => break,
-            Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd => (),
+            Event::StreamEnd { .. } => break,
+            Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. } => (),
             event => {
                 let line = reader.line;
                 let document = reader.value(event, 0)?;
@@ -84,10 +84,10 @@ struct Reader<'t> {
 impl<'t> Reader<'t> {
     fn next(&mut self) -> Result<Event<'t>, ListError> {
         loop {
-            let Some(next) = self.parser.next() else { return Ok(Event::StreamEnd) };
+            let next = self.parser.next().ok_or_else(|| format!("line {}: the YAML ends too early", self.line))?;
             let (event, span) = next.map_err(|error| self.syntax_error(&error))?;
             self.line = span.start.line();
-            if !matches!(event, Event::Anchor(..)) {
+            if !matches!(event, Event::Anchor { .. }) {
                 return Ok(event);
             }
         }
@@ -104,8 +104,9 @@ impl<'t> Reader<'t> {
             return Err(ListError(format!("line {}: the YAML is nested more than {MAX_DEPTH} levels deep", self.line)));
         }
         let (anchor, json) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
-                let is_plain = style == ScalarStyle::Plain && tag.is_none_or(|tag| tag.suffix() != "str");
+            Event::Scalar { value: text, style, anchor_id: anchor, tag, .. } => {
+                let is_plain =
+                    matches!(style, ScalarStyle::Plain { .. }) && tag.is_none_or(|tag| tag.suffix() != "str");
                 let json = match &*text {
                     "" | "~" | "null" | "Null" | "NULL" if is_plain => "null".to_owned(),
                     text if is_plain => unquoted_value(text),
@@ -113,9 +114,9 @@ impl<'t> Reader<'t> {
                 };
                 (anchor, json)
             }
-            Event::SequenceStart(_, anchor, _) => (anchor, self.sequence(depth)?),
-            Event::MappingStart(_, anchor, _) => (anchor, self.mapping(depth)?),
-            Event::Alias(anchor) if let Some(json) = self.anchors.get(&anchor) => {
+            Event::SequenceStart { anchor_id, .. } => (anchor_id, self.sequence(depth)?),
+            Event::MappingStart { anchor_id, .. } => (anchor_id, self.mapping(depth)?),
+            Event::Alias { anchor_id, .. } if let Some(json) = self.anchors.get(&anchor_id) => {
                 let json = json.clone();
                 return self.count_copy(json.len()).map(|()| json);
             }
@@ -149,7 +150,7 @@ impl<'t> Reader<'t> {
         let mut json = String::from("[");
         for count in 0..=MAX_LIST_ROWS {
             let event = self.next()?;
-            if matches!(event, Event::SequenceEnd) {
+            if matches!(event, Event::SequenceEnd { .. }) {
                 return Ok(json + "]");
             }
             json.extend([if count == 0 { "" } else { "," }, &self.value(event, depth + 1)?]);
@@ -161,15 +162,17 @@ impl<'t> Reader<'t> {
     fn mapping(&mut self, depth: usize) -> Result<String, ListError> {
         let (mut own, mut merged) = (BTreeMap::new(), BTreeMap::new());
         while own.len() + merged.len() <= MAX_LIST_COLUMNS {
-            let (key, style) = match self.next()? {
-                Event::MappingEnd => {
+            let (key, is_plain) = match self.next()? {
+                Event::MappingEnd { .. } => {
                     merged.append(&mut own);
                     return serde_json::to_string(&merged).map_err(|error| ListError(error.to_string()));
                 }
-                Event::Scalar(key, style, 0, _) => (key.into_owned(), style),
-                event @ (Event::Scalar(..) | Event::Alias(_)) => {
+                Event::Scalar { value, style, anchor_id: 0, .. } => {
+                    (value.into_owned(), matches!(style, ScalarStyle::Plain { .. }))
+                }
+                event @ (Event::Scalar { .. } | Event::Alias { .. }) => {
                     let json = self.value(event, depth + 1)?;
-                    (serde_json::from_str(&json).unwrap_or(json), ScalarStyle::DoubleQuoted)
+                    (serde_json::from_str(&json).unwrap_or(json), false)
                 }
                 _ => {
                     return Err(ListError(format!(
@@ -180,7 +183,7 @@ impl<'t> Reader<'t> {
             };
             let (line, event) = (self.line, self.next()?);
             let value = self.value(event, depth + 1)?;
-            if key == "<<" && style == ScalarStyle::Plain {
+            if key == "<<" && is_plain {
                 let list = if value.starts_with('[') { value } else { format!("[{value}]") };
                 let all: Vec<BTreeMap<String, Box<RawValue>>> = serde_json::from_str(&list)
                     .map_err(|_| format!("line {line}: the value of `<<` must be a mapping or a list of mappings"))?;

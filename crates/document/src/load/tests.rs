@@ -406,3 +406,12 @@ continuity: { mode: standby, window: 2m, renew_on: { at: /type } }
     }
     assert_eq!(errors(&text.replace("mode: standby, ", "").replace("/type", "type")).len(), 2);
 }
+
+#[test]
+fn an_unquoted_integer_of_more_than_64_bits_keeps_its_text() {
+    for number in ["89014103211118510720", "0xdeadbeefdeadbeefdeadbeef"] {
+        let all = LoadedDocuments::from_text("f.yaml", &GOOD.replace("customer: acme", &format!("customer: {number}")));
+        assert_eq!(all.errors, []);
+        assert_eq!(serde_json::to_value(all.flows[0].spec.document()).unwrap()["labels"]["customer"], number);
+    }
+}

@@ -228,6 +228,15 @@ impl<'de> Visitor<'de> for Gather {
         Ok(Raw::Single(Value::Uint(value)))
     }
 
+    // The text of a number that does not survive this conversion is restored from the document.
+    fn visit_i128<E: Error>(self, value: i128) -> Result<Raw, E> {
+        self.visit_f64(value as f64)
+    }
+
+    fn visit_u128<E: Error>(self, value: u128) -> Result<Raw, E> {
+        self.visit_f64(value as f64)
+    }
+
     fn visit_f64<E: Error>(self, value: f64) -> Result<Raw, E> {
         Ok(Raw::Single(Value::Float(value)))
     }

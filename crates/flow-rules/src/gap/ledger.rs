@@ -354,7 +354,7 @@ impl FlowGaps<'_> {
             }
             open.ended_at = Some(start.max(open.started_at));
             let is_rewind = interruption.reason == reasons::SINK_REWOUND;
-            continued = Some((open.last_commit_at, open.position_before.clone())).filter(|_| !is_rewind);
+            continued = (!is_rewind).then(|| (open.last_commit_at, open.position_before.clone()));
         }
         let seq = before.map_or(0, |before| before.seq);
         let mut gap = self.next_gap(seq, interruption, start);

@@ -14,7 +14,7 @@ use quick_xml::{
 
 use crate::json::{DecodeError, Written, invalid};
 
-/// The text of each of HTML's entities, by its name. The table of quick-xml has wrong values for several hundred.
+/// The text of each of HTML's entities, by its name.
 static HTML_ENTITIES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     let entry = |it: &entities::Entity| Some((it.entity.strip_prefix('&')?.strip_suffix(';')?, it.characters));
     entities::ENTITIES.iter().filter_map(entry).collect()

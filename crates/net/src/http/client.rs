@@ -115,7 +115,7 @@ impl ConnectionPool {
     ) -> Result<Response<HttpBody>, Reason> {
         let to = take_destination(&mut request)?;
         self.route.forwarder(&to).map_or(Ok(()), |proxy| proxy.prepare_request(&mut request))?;
-        let idle = Some(&self.client.idle).filter(|_| !asks_to_close(request.headers()));
+        let idle = (!asks_to_close(request.headers())).then_some(&self.client.idle);
         let max_idle = if repeatable_body(&request).is_some() { IDLE_TIMEOUT } else { UNREPEATABLE_IDLE_TIMEOUT };
         if let Some(mut reused) = idle.and_then(|idle| idle.take(&self.route, &to, max_idle)) {
             let copy = copy_if_repeatable(&request);

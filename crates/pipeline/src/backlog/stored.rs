@@ -147,7 +147,7 @@ pub(super) enum RecordKind {
 
 impl RecordHead {
     pub(super) fn payload(&self, entries: &[u8]) -> Vec<u8> {
-        let mut payload = postcard::to_stdvec(self).expect("the head contains only numbers and strings");
+        let mut payload = postcard::to_vec(self).expect("the head contains only numbers and strings");
         payload.extend_from_slice(entries);
         payload
     }

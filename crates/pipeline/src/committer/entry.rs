@@ -129,7 +129,7 @@ pub struct Member<P> {
     /// The flow's submission.
     pub submission: Arc<Submission<P>>,
     /// The ranges of rows to write, in order.
-    pub rows: SmallVec<[Range<usize>; 1]>,
+    pub rows: SmallVec<Range<usize>, 1>,
     /// The rows to store as rejected records instead, each with the sink's error message.
     pub rejected_rows: Vec<RejectedRow>,
 }
@@ -243,12 +243,12 @@ impl<P: Payload> Entry<P> {
 
     pub(super) fn full_member(&self) -> Member<P> {
         match (self.submission.load.rows(), &self.rejected_rows[..]) {
-            (rows @ 1.., []) => self.member(SmallVec::from_elem(0..rows, 1)),
+            (rows @ 1.., []) => self.member(smallvec::from_elem(0..rows, 1)),
             (rows, rejected) => self.member(all_but(rows, rejected)),
         }
     }
 
-    pub(super) fn member(&self, rows: impl Into<SmallVec<[Range<usize>; 1]>>) -> Member<P> {
+    pub(super) fn member(&self, rows: impl Into<SmallVec<Range<usize>, 1>>) -> Member<P> {
         let rows = rows.into();
         Member { submission: Arc::clone(&self.submission), rows, rejected_rows: self.rejected_rows.clone() }
     }

@@ -26,7 +26,7 @@ pub(super) fn parse(flow: &Document, header: &[u8]) -> Result<Option<Position>, 
     let is_unescaped = is_inserted_unescaped(flow);
     if flow.codec.position().is_some_and(|position| position.session().is_some()) {
         let is_pair = serde_json::from_str::<[serde_json::Value; 2]>(text).is_ok();
-        let parts = Some(text).filter(|_| is_pair).and_then(split_session_position);
+        let parts = is_pair.then_some(text).and_then(split_session_position);
         let parts = parts.ok_or_else(|| "must be a JSON array of the feed's session and the position".to_owned())?;
         check(text, false)?;
         parts.iter().try_for_each(|part| check(part, is_unescaped))?;

@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc, time::SystemTime};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     version::{TLS12, TLS13},
 };
 use tenure_net::certificate::{CertificateVerifier, Check};
@@ -135,7 +135,7 @@ impl Tls {
     }
 
     fn config(&self) -> Result<ClientConfig, String> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(tenure_system::tls::provider());
         let judge = Arc::new(self.judge(&provider)?);
         let versions = if self.tls13_only { &[&TLS13][..] } else { &[&TLS13, &TLS12] };
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))

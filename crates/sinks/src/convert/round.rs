@@ -73,7 +73,7 @@ fn round_number(number: ExactNumber<'_>, places: i64) -> Option<String> {
     }
     let Ok(kept) = usize::try_from(number.length + number.exponent + places) else { return Some("0".to_owned()) };
     // The leading zero takes a carry.
-    let mut digits = Vec::from_iter([b'0'].into_iter().chain(number.digits().take(kept + 1)));
+    let mut digits = Vec::from_iter(std::iter::once(b'0').chain(number.digits().take(kept + 1)));
     if digits.pop()? >= b'5' {
         let last = digits.iter().rposition(|digit| *digit != b'9')?;
         digits[last] += 1;

@@ -3,7 +3,7 @@
 use std::{fmt, time::Duration};
 
 use mysql_async::{ClientIdentity, OptsBuilder, SslOpts};
-use rustls::{RootCertStore, crypto::ring, pki_types::CertificateDer};
+use rustls::{RootCertStore, pki_types::CertificateDer};
 use tenure_document::percent::decoded;
 use tenure_system::pem;
 use url::Url;
@@ -131,7 +131,8 @@ impl Tls {
         let Some(certificate) = &self.certificate else { return Ok(Some(options)) };
         let key = self.key.as_ref().unwrap_or(certificate);
         // The driver reads these files again, but its errors do not name them.
-        pem::own(("ssl-cert", certificate), ("ssl-key", key), &ring::default_provider()).map_err(|error| error.0)?;
+        pem::own(("ssl-cert", certificate), ("ssl-key", key), &tenure_system::tls::provider())
+            .map_err(|error| error.0)?;
         let path = |parameter, file| pem::path(parameter, file).map_err(|error| error.0);
         let (certificate, key) = (path("ssl-cert", certificate)?, path("ssl-key", key)?);
         Ok(Some(options.with_client_identity(Some(ClientIdentity::new(certificate.into(), key.into())))))

@@ -40,12 +40,12 @@ const MAX_SCHEMA_CHANGES: usize = 4;
 pub(super) struct PostgresTable {
     hub: Arc<PostgresHub>,
     /// Most flows have one table, whose description then needs no allocation of its own.
-    tables: SmallVec<[Destination; 1]>,
+    tables: SmallVec<Destination, 1>,
     has_routes: bool,
     /// Whether only the hash of its last record tells the flow which records its other connection has stored.
     needs_hash: bool,
     /// The layout of each table as it was last read. Empty before the first claim.
-    layouts: Mutex<SmallVec<[Arc<Layout>; 1]>>,
+    layouts: Mutex<SmallVec<Arc<Layout>, 1>>,
     /// The first warning about the values that this flow writes, for example that a date is ambiguous.
     notice: OnceLock<Reason>,
     /// Whether the flow packs its commits. This changes only with a claim, which revokes any slot that the flow has.

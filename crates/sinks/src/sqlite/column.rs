@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use rusqlite::{
     ToSql,
-    types::{ToSqlOutput, ValueRef},
+    types::{Assign, ValueRef},
 };
 use tenure_codec::record::Cell;
 
@@ -215,8 +215,8 @@ fn is_plain(text: &str) -> bool {
 pub(super) struct Value<'a>(ValueRef<'a>);
 
 impl ToSql for Value<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(self.0))
+    fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
+        self.0.to_sql(target)
     }
 }
 

@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn only_result_codes_known_to_be_caused_by_a_row_are_classified_as_row_errors() {
         let of = |code| ErrorClass::of(&sqlite_error(code, String::new()));
-        let rows = (0..=0xffff).filter(|code| of(*code) == ErrorClass::Row).count();
+        let rows = (1..=0xffff).filter(|code| of(*code) == ErrorClass::Row).count();
         assert_eq!(rows, 12);
         assert_eq!([ffi::SQLITE_CONSTRAINT, ffi::SQLITE_CONSTRAINT_COMMITHOOK].map(of), [ErrorClass::Other; 2]);
         assert_eq!([ffi::SQLITE_CORRUPT, ffi::SQLITE_READONLY, ffi::SQLITE_MISUSE].map(of), [ErrorClass::Other; 3]);

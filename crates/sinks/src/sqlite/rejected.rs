@@ -2,7 +2,7 @@
 
 use rusqlite::{
     Connection, OptionalExtension as _, ToSql, params,
-    types::{ToSqlOutput, ValueRef},
+    types::{Assign, ValueRef},
 };
 use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, StoredDetails};
 use tenure_document::token::Token;
@@ -87,8 +87,8 @@ fn delete_oldest(db: &Connection, flow: &str, cleanup: Cleanup) -> rusqlite::Res
 struct Raw<'r>(&'r [u8]);
 
 impl ToSql for Raw<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+    fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
         let value = if std::str::from_utf8(self.0).is_ok() { ValueRef::Text(self.0) } else { ValueRef::Blob(self.0) };
-        Ok(ToSqlOutput::Borrowed(value))
+        value.to_sql(target)
     }
 }

@@ -175,9 +175,13 @@ mod tests {
 
     #[test]
     fn an_incorrect_lz4_header_checksum_is_tolerated_in_message_format_0() {
-        let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::new());
+        use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
+        let like_kafka =
+            FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent).content_checksum(false);
+        let mut encoder = FrameEncoder::with_frame_info(like_kafka, Vec::new());
         encoder.write_all(&message(0, 0, 4, b"a")).unwrap();
         let mut frame = encoder.finish().unwrap();
+        assert_eq!(&frame[..LZ4_HEADER.len()], LZ4_HEADER);
         frame[LZ4_HEADER.len() - 1] ^= 0xff;
         assert_eq!(read(&message(0, LZ4, 4, &frame)).unwrap(), "4 -1 a; next 5");
     }

@@ -14,7 +14,9 @@ use std::{
     time::Duration,
 };
 
-use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
+use redb::{
+    BackendError, Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
+};
 use serde::Serialize;
 
 use crate::{
@@ -77,8 +79,7 @@ impl Default for LogBackend {
     fn default() -> LogBackend {
         let file = LogBackend::new(|path| {
             let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
-            let backend = redb::backends::FileBackend::new(file).map_err(std::io::Error::other)?;
-            Ok(Box::new(backend))
+            Ok(Box::new(redb::backends::FileBackend::new(file)))
         });
         LogBackend { is_file: true, ..file }
     }
@@ -148,9 +149,9 @@ impl Disk {
         let delay = backend.delay.clone();
         let io_error = |e| EngineError::io(path.display(), e);
         let backend = Boxed((backend.open)(path).map_err(io_error)?);
-        if !has_identity && backend.is_unfinished().map_err(io_error)? {
+        if !has_identity && backend.is_unfinished().map_err(|e| io_error(e.into()))? {
             tracing::info!("creation of {} was interrupted by a crash; creating it again", path.display());
-            backend.set_len(0).map_err(io_error)?;
+            backend.set_len(0).map_err(|e| io_error(e.into()))?;
         }
         // redb may panic on a corrupt file, because it asserts some invariants. Treat a panic as corruption.
         let opened = catch_unwind(AssertUnwindSafe(|| {
@@ -297,7 +298,7 @@ impl Boxed {
     /// Whether redb was interrupted while creating the file. redb writes the magic number last, after everything else
     /// is durable, so an unfinished file has an all-zero magic number. A single corrupt byte cannot zero the whole
     /// magic number, so such corruption is not mistaken for an unfinished file.
-    fn is_unfinished(&self) -> Result<bool, std::io::Error> {
+    fn is_unfinished(&self) -> Result<bool, BackendError> {
         let mut magic = [0; MAGIC_LEN];
         match self.0.len()? {
             0 => Ok(false),
@@ -308,22 +309,22 @@ impl Boxed {
 }
 
 impl StorageBackend for Boxed {
-    fn len(&self) -> Result<u64, std::io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.len()
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), std::io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.read(offset, out)
     }
-    fn set_len(&self, len: u64) -> Result<(), std::io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.0.set_len(len)
     }
-    fn sync_data(&self) -> Result<(), std::io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.sync_data()
     }
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), std::io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.write(offset, data)
     }
-    fn close(&self) -> Result<(), std::io::Error> {
+    fn close(&self) -> Result<(), BackendError> {
         self.0.close()
     }
 }

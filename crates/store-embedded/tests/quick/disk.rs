@@ -9,7 +9,9 @@ use std::{
 
 use futures_util::future::join_all;
 use tenure_store::{Committed, Entry, Store, Txn};
-use tenure_store_embedded::{Embedded, EngineConfig, EngineError, LogBackend, StorageBackend, WriterMode};
+use tenure_store_embedded::{
+    BackendError, Embedded, EngineConfig, EngineError, LogBackend, StorageBackend, WriterMode,
+};
 
 use crate::support::{self, FatalRecorder, done, get, put};
 
@@ -124,19 +126,19 @@ impl DiskState {
 }
 
 impl StorageBackend for FakeDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.state().current.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.state();
         let at = offset as usize;
-        let bytes = state.current.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = state.current.get(at..at + out.len()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(bytes);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut state = self.state();
         state.check()?;
         state.current.resize(len as usize, 0);
@@ -144,13 +146,13 @@ impl StorageBackend for FakeDisk {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.state();
         state.check()?;
         match &mut state.syncs_left {
             Some(0) => {
                 state.dead = true;
-                return state.check();
+                return Ok(state.check()?);
             }
             Some(left) => *left -= 1,
             None => {}
@@ -164,7 +166,7 @@ impl StorageBackend for FakeDisk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.state();
         state.check()?;
         write_at(&mut state.current, offset as usize, data);

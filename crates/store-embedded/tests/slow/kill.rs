@@ -32,7 +32,7 @@ async fn helper_process_writes_until_it_is_killed() {
     let found = store.read(vec!["n/".into()]).await.expect("a read").entries;
     let sound = found.iter().enumerate().all(|(n, entry)| *entry.value == (n as u64).to_le_bytes());
     println!("found {} {sound}", found.len());
-    for n in found.len() as u64.. {
+    for n in found.len() as u64..u64::MAX {
         let at = done(store.commit(Txn::new().put(format!("n/{n:08}"), n.to_le_bytes())).await);
         println!("done {n} {at}");
     }

@@ -185,7 +185,7 @@ proptest! {
         before in vec(a_command(), 0..40), after in vec(a_command(), 0..20),
     ) {
         let mut state = state_after(&before);
-        let bytes = postcard::to_stdvec(&state).expect("a state can be written");
+        let bytes = postcard::to_vec(&state).expect("a state can be written");
         let mut restored: StoreState = postcard::from_bytes(&bytes).expect("what was written can be read");
         prop_assert_eq!(&restored, &state);
         for command in after {

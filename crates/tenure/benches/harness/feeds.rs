@@ -20,7 +20,7 @@ use std::{
 };
 
 use futures_util::{SinkExt, StreamExt};
-use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
+use rustls::{ServerConfig, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tenure_system::descriptors::raise_limit;
@@ -209,7 +209,7 @@ fn tls_acceptor(file: &NamedTempFile) -> TlsAcceptor {
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     fs::write(file, made.cert.pem()).expect("the certificate is written");
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key));
     Arc::new(config.expect("a TLS configuration")).into()

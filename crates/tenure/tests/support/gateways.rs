@@ -69,7 +69,7 @@ impl Gateways {
             fleet.plan_mut(node).program = binary.clone();
             urls.push((format!("http://{listen}/dataflows"), format!("http://{data}")));
         }
-        let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        let _already_installed = tenure_system::tls::provider().install_default();
         let http = Client::builder().no_proxy().redirect(Policy::none()).timeout(TIMEOUT).build().unwrap();
         let mut gateways = Gateways { fleet, urls, http, messages: AtomicUsize::new(0), dir };
         for node in 0..programs.len() {

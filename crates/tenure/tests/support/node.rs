@@ -165,7 +165,7 @@ impl Node {
     /// Waits until the flow is running and POSTs `body` to it. Returns the status and body of the response.
     pub(crate) async fn post_with(&self, token: &str, body: impl Into<Vec<u8>>) -> (u16, String) {
         self.until("the flow runs", async || self.view().await["state"] == "running").await;
-        let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+        let _or_is_there = tenure_system::tls::provider().install_default();
         let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).build().expect("a client");
         let request = client.post(format!("http://{}/data/f", self.plan.api));
         let response = request.bearer_auth(token).body(body.into()).send().await.expect("the node responds");

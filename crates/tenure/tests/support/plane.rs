@@ -103,7 +103,7 @@ pub(crate) async fn data_plane_of(
         );
     }
     bed.fleet.voters(urls.len(), TIMEOUT).await.unwrap();
-    let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+    let _or_is_there = tenure_system::tls::provider().install_default();
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
     (bed, ControlPlane { urls, partner, http, messages: AtomicUsize::new(0) })
 }

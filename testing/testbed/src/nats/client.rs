@@ -69,7 +69,7 @@ pub(super) fn tls_config(files: &TestCertificates) -> Arc<ClientConfig> {
     roots.add(CertificateDer::from_pem_file(&files.ca).expect("a PEM file")).expect("a CA");
     let certificate = CertificateDer::from_pem_file(&files.client_cert).expect("a PEM file");
     let key = PrivateKeyDer::from_pem_file(&files.client_key).expect("a PEM file");
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()));
     let builder = builder.with_safe_default_protocol_versions().expect("TLS versions").with_root_certificates(roots);
     Arc::new(builder.with_client_auth_cert(vec![certificate], key).expect("a client certificate"))
 }

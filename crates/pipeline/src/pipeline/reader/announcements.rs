@@ -22,7 +22,7 @@ struct Reply {
 pub struct Announcements(Vec<(FlowId, Announcing)>);
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(&(FORMAT_VERSION, value)).expect("the value contains only numbers and strings")
+    postcard::to_vec(&(FORMAT_VERSION, value)).expect("the value contains only numbers and strings")
 }
 
 fn decode<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Option<T> {

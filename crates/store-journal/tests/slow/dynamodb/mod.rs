@@ -13,7 +13,7 @@ use std::{
 use faults::{Fault, FaultyDynamoDb};
 use futures_util::future::join_all;
 use reqwest::Client;
-use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use rustls::{ClientConfig, RootCertStore};
 use serde_json::json;
 use tenure_aws::{DynamoDb, Environment, Provider};
 use tenure_store_journal::{
@@ -33,7 +33,7 @@ fn server() -> String {
 
 /// Returns an HTTP client with no trusted certificate authorities, so it can only use plain HTTP, as local servers do.
 fn http() -> Client {
-    let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let tls = ClientConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap();
     let tls = tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
     Client::builder().no_proxy().tls_backend_preconfigured(tls).build().unwrap()

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
+use rustls::{ServerConfig, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 use tenure_net::{
@@ -117,8 +117,8 @@ async fn a_catalog_accepts_only_a_complete_list_from_a_web_service() {
 
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
-    let config =
-        ServerConfig::builder_with_provider(ring::default_provider().into()).with_safe_default_protocol_versions();
+    let config = ServerConfig::builder_with_provider(tenure_system::tls::provider().into())
+        .with_safe_default_protocol_versions();
     let config = config.unwrap().with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key).unwrap();
     let tls = Some(TlsAcceptor::from(Arc::new(config)));
     assert_unreadable(bed, http(ok("", &all), tls.clone()).await, "TLS handshake with 127.0.0.1");

@@ -16,7 +16,7 @@ const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const OTHER: &str = "globex";
 
 async fn send(bed: &Bed, node: usize, token: &str, method: Method, path: &str) -> (u16, String) {
-    let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+    let _or_is_there = tenure_system::tls::provider().install_default();
     let client = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().expect("a client");
     let request = client.request(method, format!("http://{}{path}", bed.fleet.api(node).address())).bearer_auth(token);
     let response = request.send().await.unwrap_or_else(|error| panic!("{path}: {error}"));

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
+use rustls::{ServerConfig, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 use tenure_fleet::process::{NodePlan, NodeProcess};
@@ -51,7 +51,7 @@ pub(super) fn tls() -> (TlsAcceptor, NamedTempFile) {
     let file = NamedTempFile::new().unwrap();
     fs::write(&file, made.cert.pem()).unwrap();
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = ServerConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     (Arc::new(config.with_single_cert(vec![made.cert.der().clone()], key).unwrap()).into(), file)
 }

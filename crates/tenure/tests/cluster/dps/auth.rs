@@ -58,7 +58,7 @@ impl Servers {
             bed.fleet.ready(*node, TIMEOUT).await.unwrap();
         }
         bed.fleet.voters(order.len(), TIMEOUT).await.unwrap();
-        let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        let _already_installed = tenure_system::tls::provider().install_default();
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
         Servers { bed, urls, receiver: Partner::at("127.0.0.1").await, http }
     }

@@ -18,7 +18,7 @@ async fn a_client_download_is_not_delayed_while_other_flows_back_off_from_the_sa
     });
     let http = |path: &str| json!({ "url": upstream.url("http") + path });
     let node = Node::start().await;
-    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    let _already_installed = tenure_system::tls::provider().install_default();
     let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).build().unwrap();
     let read = async |id: &str| {
         let request = client.get(format!("http://{}/data/{id}", node.plan.api)).bearer_auth(TOKEN);

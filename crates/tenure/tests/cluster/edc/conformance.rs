@@ -99,7 +99,7 @@ fn settings(endpoints: &str) -> String {
         settings += &format!("receive.pull = {{ url = '{url}', finite = {is_finite} }}\n");
     }
     // As the consumer, Tenure gets an address that the namespace cannot reach, and never has to use its key.
-    let key = KeyPair::generate().expect("a key").serialize_pem();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key").serialize_pem();
     settings
         + &format!(
             "[dps.profile.'{HTTP_PULL_PROFILE}']\nasset.baseUrl = '{endpoints}/nothing/0'\n\

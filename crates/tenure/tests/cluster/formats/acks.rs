@@ -26,7 +26,7 @@ use crate::support::{
 const RECORDS_PER_BODY: u64 = 20;
 
 fn client() -> reqwest::Client {
-    let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+    let _or_is_there = tenure_system::tls::provider().install_default();
     reqwest::Client::builder().no_proxy().timeout(TIMEOUT).build().unwrap()
 }
 

@@ -2,7 +2,7 @@
 
 use std::{io::Write as _, sync::Arc};
 
-use rustls::{ServerConfig, ServerConnection, StreamOwned, crypto::ring, pki_types::PrivateKeyDer};
+use rustls::{ServerConfig, ServerConnection, StreamOwned, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tenure_testbed::upstream::{Upstream, header};
 use tokio_tungstenite::tungstenite::Message;
@@ -199,7 +199,7 @@ fn init_prints_no_document_that_cannot_read_the_sample() {
 fn init_chooses_the_lines_codec_for_a_plain_text_feed_over_tls() {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).unwrap();
-    let config = ServerConfig::builder_with_provider(ring::default_provider().into());
+    let config = ServerConfig::builder_with_provider(tenure_system::tls::provider().into());
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key).unwrap());
     let upstream = Upstream::start(move |client| {

@@ -214,7 +214,7 @@ pub(crate) fn with_certificates() -> (TlsAcceptor, String, String) {
     let ((server, server_key), (client, client_key)) = (issue("localhost"), issue("client"));
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(authority.der().to_vec())).expect("an authority");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tenure_system::tls::provider());
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

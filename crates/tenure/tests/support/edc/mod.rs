@@ -15,6 +15,6 @@ pub(crate) const NAMESPACE: &str = "https://w3id.org/edc/v0.0.1/ns/";
 
 /// Returns an HTTP client that gives up on a connection that is silent for 30 seconds, as EDC's client does.
 pub(crate) fn client() -> reqwest::Client {
-    let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+    let _or_is_there = tenure_system::tls::provider().install_default();
     reqwest::Client::builder().no_proxy().read_timeout(Duration::from_secs(30)).build().expect("a client")
 }

@@ -284,7 +284,7 @@ async fn mutual_tls_works_with_self_signed_certificates() {
     let (client, _, [client_file, client_key]) = self_signed(directory.path(), "client");
     let mut clients = rustls::RootCertStore::empty();
     clients.add(client).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tenure_system::tls::provider());
     let judge = rustls::server::WebPkiClientVerifier::builder_with_provider(clients.into(), Arc::clone(&provider));
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -231,7 +231,7 @@ async fn a_private_key_is_never_sent_and_an_unusable_one_is_reported_with_the_fi
     assert_eq!(provider.counts(), (0, 0));
 
     flow["params"]["token"]["oauth2"]["client_secret"]["value"] =
-        rcgen::KeyPair::generate().unwrap().serialize_pem().into();
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem().into();
     let detail = failure(&sources, &flow).await.detail;
     assert!(detail.ends_with("the key's ID and this node's clock"), "{detail}");
     let form = provider.state().token_requests[0].clone();
@@ -287,7 +287,7 @@ async fn an_oauth2_token_request_obeys_the_access_restrictions_of_its_flow() {
 async fn an_oauth2_token_request_uses_the_configured_proxy_and_ca_certificate() {
     let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = config.with_single_cert(vec![certified.cert.der().clone()], key).unwrap();
     let provider = Provider::start(Some(TlsAcceptor::from(Arc::new(config)))).await;

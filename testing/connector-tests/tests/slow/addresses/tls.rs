@@ -178,7 +178,7 @@ async fn a_server_without_the_private_key_of_its_certificate_is_rejected() {
     let shown = Arc::new(CertifiedKey::new(stolen, ring::sign::any_supported_type(&key).unwrap()));
     assert!(shown.keys_match().is_err());
     for version in [&TLS12, &TLS13] {
-        let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()))
             .with_protocol_versions(&[version])
             .unwrap()
             .with_no_client_auth()

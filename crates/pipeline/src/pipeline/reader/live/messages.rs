@@ -13,7 +13,7 @@ use crate::{
 };
 
 fn push(new: &mut Appending, entry: &BrokerEntry, arrived: i64) {
-    let encoded = postcard::to_stdvec(entry).expect("the entry contains only strings and bytes");
+    let encoded = postcard::to_vec(entry).expect("the entry contains only strings and bytes");
     new.push(&FeedEntry::Broker(&encoded), arrived);
 }
 

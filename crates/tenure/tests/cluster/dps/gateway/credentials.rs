@@ -55,7 +55,7 @@ async fn an_asset_logs_in_with_a_secret_from_the_directory_and_renews_a_rejected
 #[tokio::test]
 async fn an_asset_logs_in_with_a_new_signed_assertion_for_each_token() {
     let (gateways, backend) = (Gateways::start(1).await, Backend::start().await);
-    let (url, key) = (format!("{}/token", backend.url), KeyPair::generate().unwrap());
+    let (url, key) = (format!("{}/token", backend.url), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let properties = json!({ "oauth2:tokenUrl": url, "oauth2:clientId": "edc", "oauth2:privateKeyName": "key",
                              "oauth2:kid": "k1", "oauth2:validity": "300", "oauth2:clientSecretKey": "absent" });
     let message = start_message("t", backend.asset("/api", properties));

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
+use rustls::{ServerConfig, pki_types::PrivateKeyDer};
 use serde_json::json;
 use tenure_identity::http;
 use tokio::{
@@ -32,8 +32,8 @@ async fn proxy(backend: &Backend, ca: &Path) -> (String, Arc<Mutex<BTreeSet<Stri
     let issued = rcgen::generate_simple_self_signed(HOSTS.map(|host| format!("{host}.invalid"))).unwrap();
     fs::write(ca, issued.cert.pem()).unwrap();
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
-    let tls =
-        ServerConfig::builder_with_provider(ring::default_provider().into()).with_safe_default_protocol_versions();
+    let tls = ServerConfig::builder_with_provider(tenure_system::tls::provider().into())
+        .with_safe_default_protocol_versions();
     let tls = tls.unwrap().with_no_client_auth().with_single_cert(vec![issued.cert.der().clone()], key).unwrap();
     let (tls, listener) = (TlsAcceptor::from(Arc::new(tls)), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let (url, targets) = (format!("http://{}", listener.local_addr().unwrap()), Arc::new(Mutex::new(BTreeSet::new())));

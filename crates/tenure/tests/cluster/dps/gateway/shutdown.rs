@@ -48,7 +48,7 @@ async fn balancer(servers: Vec<(Api, SocketAddr)>) -> (String, Arc<Mutex<Vec<Soc
         }
     });
     tokio::spawn(async move {
-        for number in 0_usize.. {
+        for number in 0..usize::MAX {
             let (mut client, _) = listener.accept().await.unwrap();
             let ready = used.lock().unwrap().clone();
             tokio::spawn(async move {

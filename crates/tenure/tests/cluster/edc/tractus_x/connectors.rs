@@ -104,7 +104,8 @@ pub(super) async fn read(reference: &Value) -> (StatusCode, String) {
 
 /// Starts Tractus-X's own data plane for the provider. Consumers reach it at `public_url`.
 pub(super) async fn old_data_plane(dir: &Path, public_url: &str) -> Jvm {
-    let (key, (id, port)) = (rcgen::KeyPair::generate().expect("a key"), OLD_DATA_PLANE);
+    let (key, (id, port)) =
+        (rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"), OLD_DATA_PLANE);
     let [private, public] = [key.serialize_pem(), key.public_key_pem()].map(|pem| pem.replace('\n', "\\n"));
     let settings = format!(
         "{}edc.participant.id=provider\nedc.component.id={id}\nedc.runtime.id={id}\nedc.hostname=127.0.0.1\n\

@@ -101,7 +101,7 @@ fn document(feed: usize, tcp: &Upstream, http: &Upstream) -> Value {
 
 /// Posts a feed's records to the newest node, until the task is aborted.
 async fn post_records(feed: usize, start: Instant, node: watch::Receiver<SocketAddr>) {
-    let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+    let _or_is_there = tenure_system::tls::provider().install_default();
     let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).build().expect("a client");
     let mut sent = 0;
     loop {

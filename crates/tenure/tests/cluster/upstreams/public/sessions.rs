@@ -163,7 +163,7 @@ pub(super) fn certificate() -> String {
 
 pub(super) fn tls_acceptor() -> TlsAcceptor {
     let key = PrivateKeyDer::try_from(IDENTITY.signing_key.serialize_der()).expect("a key");
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(tenure_system::tls::provider()))
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()

@@ -83,7 +83,7 @@ impl NextPage {
     /// Returns the JSON pointer to the part of the body that has the link.
     pub fn pointer(&self) -> Option<&str> {
         match self {
-            NextPage::Link(pointer) => Some(&**pointer).filter(|_| !self.is_header()),
+            NextPage::Link(pointer) => (!self.is_header()).then_some(&**pointer),
             NextPage::Listed(link) => Some(&link.array),
             NextPage::Counted(_) => None,
         }
