@@ -312,7 +312,7 @@ impl Endpoint {
             for (name, value) in &request.headers {
                 call = call.header(format!("{SENDER_HEADER_PREFIX}{name}"), value);
             }
-            match call.header(INGEST_TOKEN_HEADER, &request.token).body(request.body.clone()).send().await {
+            match call.header(INGEST_TOKEN_HEADER, request.token.as_bytes()).body(request.body.clone()).send().await {
                 Ok(response) => return of_response(response).await,
                 Err(error) if error.is_connect() => (),
                 Err(_) => return Ingested::Unknown,

@@ -201,7 +201,8 @@ impl Remote {
         let (neighbours, path) = (self.endpoint.neighbours()?, format!("{OUTLETS_PATH}{}", self.id));
         for node in neighbours.urls(&self.api) {
             let call = neighbours.call(Method::GET, &node, &path, None).ok()?;
-            let call = call.header(READER_TOKEN_HEADER, request.token).header(LAST_EVENT_ID, request.last_event_id);
+            let call =
+                call.header(READER_TOKEN_HEADER, request.token.as_bytes()).header(LAST_EVENT_ID, request.last_event_id);
             let accept = if request.wants_events { "text/event-stream" } else { "*/*" };
             if let Ok(response) = call.header(header::ACCEPT, accept).send().await {
                 return Some(response);

@@ -152,7 +152,7 @@ impl Recipient<'_> {
             request = request.header(name, value);
         }
         if let Some(token) = token {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+            request = request.header(AUTHORIZATION, format!("Bearer {token}").into_bytes());
         }
         self.client.status(with_json(request, body).map_err(|why| Reason::new(Code::SourceFailed, why))?).await
     }

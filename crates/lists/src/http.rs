@@ -90,7 +90,7 @@ impl PagedRead<'_> {
         let HttpRows { format, items, item, next, .. } = self.from.clone();
         let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");
         if let Some(bearer) = &self.bearer {
-            request = request.header(AUTHORIZATION, format!("Bearer {bearer}"));
+            request = request.header(AUTHORIZATION, format!("Bearer {bearer}").into_bytes());
         }
         let request = request
             .body(RequestBody::default())

@@ -78,7 +78,7 @@ impl FixedHeader {
     /// # Errors
     /// Fails if the secret is missing, or cannot be sent in a header.
     pub fn resolve(&self) -> Result<(HeaderName, HeaderValue), InvalidSetting> {
-        let value = HeaderValue::try_from(resolve(&self.value)?);
+        let value = HeaderValue::from_bytes(resolve(&self.value)?.as_bytes());
         let name = self.parsed_name().map_err(InvalidSetting)?;
         Ok((name, value.map_err(|_| InvalidSetting("the value contains a control character".to_owned()))?))
     }

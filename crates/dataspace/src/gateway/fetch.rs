@@ -219,7 +219,10 @@ impl Call {
         }
         if let Some(token) = token.filter(|_| is_own) {
             let invalid = |_| Reason::new(Code::SourceFailed, "the OAuth2 token is not valid in a header");
-            headers.insert(header::AUTHORIZATION, HeaderValue::try_from(format!("Bearer {token}")).map_err(invalid)?);
+            headers.insert(
+                header::AUTHORIZATION,
+                HeaderValue::try_from(format!("Bearer {token}").into_bytes()).map_err(invalid)?,
+            );
         }
         let body = match &mut self.body {
             CallBody::Complete(bytes) => RequestBody::from(bytes.clone()),

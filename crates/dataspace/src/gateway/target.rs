@@ -76,7 +76,7 @@ impl BaseUrl {
         let text = String::from_utf8_lossy(value.as_bytes());
         if text.contains(query) {
             let hidden = text.replace(&format!("{query}&"), "").replace(query, "");
-            *value = HeaderValue::try_from(hidden).unwrap_or(HeaderValue::from_static(""));
+            *value = HeaderValue::from_bytes(hidden.as_bytes()).unwrap_or(HeaderValue::from_static(""));
         }
     }
 
@@ -97,7 +97,7 @@ impl BaseUrl {
             }
             false => relocated(text),
         };
-        *value = HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""));
+        *value = HeaderValue::from_bytes(text.as_bytes()).unwrap_or(HeaderValue::from_static(""));
     }
 
     /// Whether `uri`, such as the target of a redirect, is this URL or is below it, and keeps the asset's query.

@@ -73,7 +73,7 @@ pub(super) async fn to_service(
             Some(RedirectHeaders { location, link, namespace }) => {
                 let headers =
                     [(header::LOCATION, Some(location)), (header::LINK, link), (PELICAN_NAMESPACE, namespace)];
-                let headers = headers.into_iter().filter_map(|(name, value)| Some((name, value?)));
+                let headers = headers.into_iter().filter_map(|(name, value)| Some((name, value?.into_bytes())));
                 (StatusCode::TEMPORARY_REDIRECT, AppendHeaders(headers), ()).into_response()
             }
             None => redirect_loop(all[0].0, &all[0].1.url).into_response(),

@@ -180,6 +180,8 @@ mod tests {
             FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent).content_checksum(false);
         let mut encoder = FrameEncoder::with_frame_info(like_kafka, Vec::new());
         encoder.write_all(&message(0, 0, 4, b"a")).unwrap();
+        // Otherwise the header states the length of the content.
+        encoder.flush().unwrap();
         let mut frame = encoder.finish().unwrap();
         assert_eq!(&frame[..LZ4_HEADER.len()], LZ4_HEADER);
         frame[LZ4_HEADER.len() - 1] ^= 0xff;

@@ -42,7 +42,7 @@ impl Cookies {
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         let pairs = Vec::from_iter(self.0.iter().filter(applies).map(|cookie| cookie.stripped().to_string()));
-        pairs.join("; ").parse().ok().filter(|_| !pairs.is_empty())
+        HeaderValue::from_bytes(pairs.join("; ").as_bytes()).ok().filter(|_| !pairs.is_empty())
     }
 }
 
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     fn after(headers: &[&'static str]) -> Cookies {
-        let headers = headers.iter().map(|header| (SET_COOKIE, HeaderValue::from_static(header)));
+        let headers = headers.iter().map(|header| (SET_COOKIE, HeaderValue::from_bytes(header.as_bytes()).unwrap()));
         let mut cookies = Cookies::default();
         cookies.update(&headers.collect(), &Uri::from_static("http://h/app/login"));
         cookies
@@ -67,6 +67,12 @@ mod tests {
         ] {
             assert_eq!(after(&headers).value("S"), expected, "{headers:?}");
         }
+    }
+
+    #[test]
+    fn a_cookie_may_have_letters_outside_ascii() {
+        let sent = after(&["name=Zoë"]).header_for(&Uri::from_static("http://h/app/home")).unwrap();
+        assert_eq!(sent.as_bytes(), "name=Zoë".as_bytes());
     }
 
     #[test]

@@ -43,7 +43,8 @@ pub(super) async fn detect(origin: &Origin, sample: &Sample, shape: &Shape<'_>) 
     let body = serde_json::from_str::<&RawValue>(message).ok().filter(|_| sample.is_polled)?;
     let url = Url::parse(&origin.address).or_else(|_| Url::parse("http://upstream/")).ok()?;
     let header = |line: &str| {
-        line.split_once(':').and_then(|(name, value)| name.parse::<HeaderName>().ok().zip(value.trim().parse().ok()))
+        line.split_once(':')
+            .and_then(|(name, value)| name.parse::<HeaderName>().ok().zip(value.trim().as_bytes().try_into().ok()))
     };
     let mut info = PagingInfo::of_headers(&HeaderMap::from_iter(sample.head.lines().filter_map(header)), &url);
     info.read_body(body, each);

@@ -42,7 +42,8 @@ async fn post(node: &Node, event: &str, body: &str) -> std::ops::RangeInclusive<
     // The empty request waits until the flow is running.
     node.post("").await;
     let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).build().unwrap();
-    let request = client.post(format!("http://{}/data/f", node.plan.api)).bearer_auth(TOKEN).header("x-event", event);
+    let request =
+        client.post(format!("http://{}/data/f", node.plan.api)).bearer_auth(TOKEN).header("x-event", event.as_bytes());
     let start = now_millis();
     assert_eq!(request.body(body.to_owned()).send().await.unwrap().status(), 204);
     start..=now_millis() + 1
