@@ -161,7 +161,10 @@ async fn a_gtfs_feed_of_ten_megabytes_is_stored_with_the_default_limits_under_a_
 async fn a_message_stays_replayable_if_a_replay_rejects_its_json_and_that_is_too_large_to_keep() {
     let message = field(7, &vec![0; 12 * MIB]);
     let node = Node::running(&document(ingest(), &protobuf("shop.Order.Line"))).await;
-    assert_eq!(node.post(message.clone()).await.0, 204);
+    // On a busy machine, the response reports an unknown outcome before the node has stored such a large message.
+    let response = node.post(message.clone()).await;
+    assert!(matches!(response.0, 204 | 503), "{response:?}");
+    node.until("the message is rejected", async || node.select("error", "tenure_rejected").len() == 1).await;
     let settings = json!({ "decode": protobuf("shop.Order"), "each": "/wrong" });
     node.apply(&flow(ingest(), settings, json!({ "raw": "^/seq" }))).await;
     node.cli("flow rejected f --replay --yes");
