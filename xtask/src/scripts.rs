@@ -22,7 +22,7 @@ import globals from "globals";
 export default [js.configs.recommended, { languageOptions: { globals: { ...globals.browser, ...globals.node } } }];
 "#;
 const TSC_OPTIONS: &str = "--noEmit --allowJs --checkJs --strict --skipLibCheck --pretty false --target esnext \
-    --module preserve --moduleDetection force";
+    --module preserve --moduleDetection force --types node";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Language {
