@@ -6,10 +6,7 @@
 
 use std::borrow::Cow;
 
-use rusqlite::{
-    ToSql,
-    types::{Assign, ValueRef},
-};
+use rusqlite::types::ValueRef;
 use tenure_codec::record::Cell;
 
 use crate::convert::{number::ExactNumber, round::Precision};
@@ -91,8 +88,8 @@ impl Affinity {
     }
 
     /// Converts a cell to the value to bind, so that the column stores it without loss.
-    pub(super) fn value(self, cell: Cell<'_>) -> Value<'_> {
-        Value(match (cell, self) {
+    pub(super) fn value(self, cell: Cell<'_>) -> ValueRef<'_> {
+        match (cell, self) {
             (Cell::Null, _) => ValueRef::Null,
             (Cell::Text(text) | Cell::Json(text), _) => ValueRef::Text(text.as_bytes()),
             (Cell::Bool(b), Affinity::Text | Affinity::NumbersByAccident) => {
@@ -104,7 +101,7 @@ impl Affinity {
             // Numbers other than integers are bound as text, so SQLite converts them exactly as it would for any other
             // client.
             (Cell::Number(number), _) => number.parse().map_or(ValueRef::Text(number.as_bytes()), ValueRef::Integer),
-        })
+        }
     }
 
     /// Returns whether SQLite would corrupt this value by storing it as a number in a column that is not meant to be
@@ -211,18 +208,9 @@ fn is_plain(text: &str) -> bool {
     text.parse::<i64>().is_ok_and(|whole| whole.to_string() == text)
 }
 
-/// A cell's value, ready to be bound to a statement.
-pub(super) struct Value<'a>(ValueRef<'a>);
-
-impl ToSql for Value<'_> {
-    fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
-        self.0.to_sql(target)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use rusqlite::{Connection, types};
+    use rusqlite::{Connection, ToSql, types};
 
     use super::*;
 
