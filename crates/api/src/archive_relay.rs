@@ -79,7 +79,10 @@ impl App {
         let api = holder.api.clone()?;
         let create = || NeighbourClients::new(self.backend.me().as_str(), self.settings.identity.clone()).ok();
         let neighbours = self.settings.archives.0.neighbours.get_or_init(create).as_ref().ok_or("cannot be reached")?;
-        let (path, body) = (format!("{ARCHIVES_PATH}{}", Q::NAME), ForwardedRead { document: document.clone(), query });
+        let (path, body) = (
+            format!("{ARCHIVES_PATH}{}", Q::NAME),
+            ForwardedRead { document: document.clone(), row_hosts: document.row_hosts.clone(), query },
+        );
         let mut why = String::new();
         for url in neighbours.urls(&api) {
             let Ok(call) = neighbours.call(Method::POST, &url, &path, None) else { continue };

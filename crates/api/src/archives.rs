@@ -12,7 +12,7 @@ use std::{
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tenure_document::{
-    flow::{Document, Spec},
+    flow::{Document, Spec, spec::RowHost},
     id::{FlowId, NodeName},
     moment::Moment,
     sharing::Shared,
@@ -71,6 +71,8 @@ pub(crate) struct ArchiveHolder {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ForwardedRead<Q> {
     pub(crate) document: Shared<Document>,
+    #[serde(default)]
+    pub(crate) row_hosts: Box<[RowHost]>,
     pub(crate) query: Q,
 }
 
@@ -153,8 +155,9 @@ pub(crate) async fn read_forwarded<Q: ArchiveQuery>(
     State(archives): State<Archives>,
     body: Body,
 ) -> Result<Json<Result<Q::Reply, String>>, Problem> {
-    let ForwardedRead::<Q> { document, query } = serde_json::from_slice(&request::body(body).await?)
+    let ForwardedRead::<Q> { mut document, row_hosts, query } = serde_json::from_slice(&request::body(body).await?)
         .map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", format!("body: {error}")))?;
+    document.row_hosts = row_hosts;
     Ok(Json(archives.read(&document, &query).await))
 }
 

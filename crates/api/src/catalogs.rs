@@ -2,6 +2,7 @@
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::Deserialize;
+use tenure_control::catalog::MAX_APPROVED_HOSTS;
 use tenure_document::{catalog::RolloutGuard, id::CatalogName, load, parse_error::ParseError};
 use tenure_node::backend::{ApplyEffect, BackendError, Caller, CatalogChange, CatalogOptions, PruneSelection};
 use utoipa::{IntoParams, ToSchema};
@@ -61,13 +62,17 @@ pub(crate) struct RemoveQuery {
     with_flows: bool,
 }
 
-/// Identifies what to approve: the catalog's pending flow removals, or the continuation of a rollout after a failed
-/// wave.
+/// Identifies what to approve: the catalog's pending flow removals, the continuation of a rollout after a failed wave,
+/// or hosts. Exactly one of `digest` and `hosts` is required.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Approval {
     /// The `digest` of the catalog's `removals`, of its `failed_wave`, or of one of its `earlier_failed_waves`.
-    digest: String,
+    digest: Option<String>,
+    /// Hosts that the catalog's rows may use, even if they are private or get the template's credentials. Each is
+    /// `HOST:PORT`, `HOST` for all ports, or `*.DOMAIN` for a domain's public hosts.
+    #[serde(default)]
+    hosts: Vec<String>,
 }
 
 /// Selects the flows to prune. Exactly one of `flows`, `label` and `all` is required.
@@ -188,6 +193,7 @@ pub(crate) async fn read(State(app): State<Shared>, Path(name): Path<String>) ->
 
 /// Approves a catalog's flow removals that are waiting for approval, or lets the rollout of changes continue after a
 /// wave. The later waves of the same version then tolerate what has failed this wave, except for flows that are down.
+/// Also approves hosts for the catalog's rows.
 #[utoipa::path(post, path = "/v1/catalogs/{name}/approve", tag = "catalogs", operation_id = "approve_catalog", params(("name" = String, Path), NoteQuery),
     request_body = Approval,
     responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
@@ -197,9 +203,20 @@ pub(crate) async fn approve(
     By(caller): By,
     body: Body,
 ) -> Outcome {
-    let Approval { digest } = request::options(body).await?;
-    let digest = digest.parse().map_err(|ParseError(why)| BackendError::Invalid(why))?;
-    change(&app, name, CatalogChange::Approve(digest), caller, "approved").await
+    let Approval { digest, hosts } = request::options(body).await?;
+    let invalid = |ParseError(why)| BackendError::Invalid(why);
+    let approval = match (digest, hosts.len()) {
+        (Some(digest), 0) => CatalogChange::Approve(digest.parse().map_err(invalid)?),
+        (None, 1..=MAX_APPROVED_HOSTS) => CatalogChange::ApproveHosts(
+            hosts.iter().map(|host| host.parse()).collect::<Result<_, _>>().map_err(invalid)?,
+        ),
+        _ => {
+            return Err(
+                BackendError::Invalid(format!("give either a digest, or 1 to {MAX_APPROVED_HOSTS} hosts")).into()
+            );
+        }
+    };
+    change(&app, name, approval, caller, "approved").await
 }
 
 /// Removes flows whose rows are missing, without waiting for `removals.after` or for an approval. The list is read again

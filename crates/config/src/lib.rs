@@ -8,6 +8,7 @@ mod ecs;
 mod file;
 pub mod identify;
 mod name;
+mod network;
 mod node;
 mod notify;
 mod raw;
@@ -23,6 +24,7 @@ pub use self::{
         OAuth2Client, OfferedOAuth2, OutgoingCredentials, RawDps, RegisterConfig, SignalingApi, TokenSettings,
         TrustedIssuer,
     },
+    network::Network,
     node::{Config, LocalApiConfig, LocalDpsConfig},
     notify::NotifySettings,
     raw::{RawConfig, RawExec},

@@ -21,6 +21,7 @@ use tenure_node::metric_labels::MetricLabels;
 use tenure_system::{access::FlowAccess, disk::Disk, error::StartError};
 
 use crate::{
+    Network,
     dps::{DpsConfig, RawDps},
     ecs, name,
     notify::{self, NotifySettings},
@@ -95,6 +96,8 @@ pub struct Config {
     pub connection_limits: BTreeMap<String, Limit>,
     /// The environment variables and directories that flows and catalogs may read.
     pub flow_access: FlowAccess,
+    /// The private networks in which rows and private upstreams may choose any host.
+    pub reach: Vec<Network>,
     /// How long load is measured before busy nodes swap flows with less busy nodes. See [`Settings::swap_interval`].
     pub swap_interval: Duration,
     /// The settings for acting as a data plane in a dataspace (Data Plane Signaling). Workers ignore them.
@@ -386,6 +389,7 @@ impl RawConfig {
             notify,
             connection_limits: self.connection_limits,
             flow_access: flow_access(self.flow_access),
+            reach: self.reach.unwrap_or_default(),
             warnings: Vec::new(),
         })
     }

@@ -9,7 +9,7 @@ use tenure_flow_rules::upstream::Limit;
 use tenure_identity::secret::{ClusterSecretError, Secrets, VARIABLE};
 use tenure_system::{access::FlowAccess, bounded, encoding, secret};
 
-use crate::{ByteSize, LogFormat, RawDps, Role, file};
+use crate::{ByteSize, LogFormat, Network, RawDps, Role, file};
 
 /// The syntax of a label on the command line.
 pub(crate) const LABEL_SYNTAX: &str = "K=V";
@@ -136,6 +136,10 @@ pub struct RawConfig {
     /// The format of log lines [default: text].
     #[arg(long, env = "TENURE_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
+    /// Private networks, such as 10.8.0.0/16 for a VPN, in which a catalog's row may choose any host. A private
+    /// upstream may also redirect to them. Use the same value on every node [default: none].
+    #[arg(long, env = "TENURE_REACH", value_name = "NETWORK", num_args = 1.., value_delimiter = ',')]
+    pub reach: Option<Vec<Network>>,
     /// The names of flow labels, such as customer. /metrics then also counts flows, records and stale feeds for each
     /// value of these labels. Use the same value on every node.
     #[arg(long, env = "TENURE_METRIC_LABELS", value_name = "NAME", num_args = 1.., value_delimiter = ',')]
@@ -293,6 +297,7 @@ impl RawConfig {
             insecure: self.insecure.or(file.insecure),
             log: self.log.or(file.log),
             log_format: self.log_format.or(file.log_format),
+            reach: self.reach.or(file.reach),
             metric_labels: self.metric_labels.or(file.metric_labels),
             metric_label_limit: self.metric_label_limit.or(file.metric_label_limit),
             starts_per_second: self.starts_per_second.or(file.starts_per_second),

@@ -11,6 +11,7 @@ mod needed_release;
 pub(crate) mod rollout;
 pub(crate) mod harm;
 mod refresh_token;
+mod row_hosts;
 pub(crate) mod self_check;
 pub(crate) mod transfer;
 
@@ -22,7 +23,7 @@ use tenure_document::{
     flow::{
         Document, Reason,
         reason::Cause,
-        spec::{Additions, HasSecrets, Secret},
+        spec::{Additions, HasSecrets, RowHost, Secret},
     },
     id::{NodeName, Revision, SessionId},
     release::{LATER, Release, needed_among},
@@ -47,6 +48,7 @@ use self::{
 
 /// The record of one flow: its document and the state that the user wants it to be in.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Flow {
     /// The flow document as it was applied. It has already been validated.
     pub document: Shared<Document>,
@@ -121,6 +123,9 @@ pub struct Flow {
     /// The oldest release that can read this record, unless [`Release::PREVIOUS`] can. [`Flow::marked`] sets it.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "needed_release::supported")]
     pub needs_release: Option<Release>,
+    /// Always `None`. It holds the document's `row_hosts` only while the record is being decoded.
+    #[serde(default, rename = "row_hosts", skip_serializing)]
+    pub decoded_hosts: Option<Box<Box<[RowHost]>>>,
 }
 
 /// Maximum number of former documents that a flow's record keeps until the flow next stops.
@@ -128,6 +133,7 @@ pub const MAX_FORMER_DOCUMENTS: usize = 8;
 
 /// An earlier version of a flow's document.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(from = "row_hosts::StoredFormerDocument", into = "row_hosts::StoredFormerDocument")]
 pub struct FormerDocument {
     /// The earlier document.
     pub document: Shared<Document>,
@@ -473,6 +479,7 @@ impl Flow {
             actions: None,
             acknowledged: None,
             needs_release: None,
+            decoded_hosts: None,
         }
     }
 

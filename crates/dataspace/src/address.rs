@@ -3,6 +3,7 @@
 //! checked only here.
 
 use axum::http::Uri;
+use tenure_document::host::Host;
 use tenure_net::reach::Reach;
 
 use crate::builder::{Environment, TransferBuilder};
@@ -26,7 +27,8 @@ impl<E: Environment> TransferBuilder<'_, E> {
             ));
         }
         let Some(found) = self.environment.resolve(host).await else { return Ok(()) };
-        if found.into_iter().any(|address| reach.allows(address, is_encrypted)) {
+        let found = found.into_iter().map(|address| (address, port).into()).collect();
+        if reach.select(&Host::at(host, port), found, is_encrypted).is_ok() {
             return Ok(());
         }
         Err(format!(

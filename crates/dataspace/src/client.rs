@@ -29,7 +29,7 @@ pub(crate) struct BoundedClient {
 impl BoundedClient {
     /// Creates a client for URLs in the settings.
     pub(crate) fn for_settings(config: &DpsConfig) -> BoundedClient {
-        BoundedClient::new(Reach::Anywhere, config)
+        BoundedClient::new(Reach::anywhere(), config)
     }
 
     /// Creates a client for URLs that came in a message. They must be public, or allowed by `dps.reach`.

@@ -13,6 +13,7 @@ pub mod base_url;
 pub mod catalog;
 pub mod features;
 pub mod flow;
+pub mod host;
 pub mod id;
 pub mod list;
 pub mod load;

@@ -25,6 +25,7 @@ use tenure_document::{
 };
 use tenure_identity::{Identity, http, http::NeighbourClients};
 use tenure_lists::RowSources;
+use tenure_net::reach::ApprovedNetworks;
 use tenure_node::{
     builder::{ConnectorContext, NodeBuilder, RunningNode, ServerParts},
     calendar::Calendar,
@@ -145,7 +146,8 @@ impl HostedNode {
         let settings = ApiSettings::new(config, identify::load(config, &*control)?);
         let sources = Sources::new(ExecList::new(config.exec.clone()))
             .limited(config.connection_limits.clone())
-            .restricted(config.flow_access.clone());
+            .restricted(config.flow_access.clone())
+            .reaching(approved_networks(config));
         host.run_trial.into_iter().for_each(|run| settings.trials.connect(trials::restricted(config, &sources, run)));
         let data_plane = DataPlanePorts::bind(&config.dps).await?;
         let (front_out, front) = oneshot::channel();
@@ -387,7 +389,8 @@ impl Startup<'_> {
                 .with_outlets(settings.outlets.clone())
                 .with_rejected_dir(config.data.join("rejected"))
                 .with_body_files(BodyFileSettings::new(config.spool.clone(), config.spool_limit, config.data.clone()))
-                .restricted(config.flow_access.clone());
+                .restricted(config.flow_access.clone())
+                .reaching(approved_networks(config));
             Unsealing::wrap(sinks, context.keys.clone())
         };
         let sources =
@@ -415,7 +418,10 @@ impl Startup<'_> {
             engine: Arc::new(self.engine.clone()),
             coordinator: Settings { swap_interval: config.swap_interval, ..Settings::default() },
             peers,
-            rows: Arc::new(RowSources::new(commands, config.flow_access.clone(), http::aws(AWS_CONNECT_TIMEOUT))),
+            rows: Arc::new(
+                RowSources::new(commands, config.flow_access.clone(), http::aws(AWS_CONNECT_TIMEOUT))
+                    .reaching(approved_networks(config)),
+            ),
             is_data_plane: config.dps.listen.is_some(),
         }
     }
@@ -523,4 +529,9 @@ fn other_health(
         certificate_expires: identity.as_ref().and_then(|identity| identity.now().certificate_expires),
         ..checks
     }
+}
+
+fn approved_networks(config: &Config) -> ApprovedNetworks {
+    let own = [config.api, config.peer].into_iter().chain(config.dps.listen).chain(config.dps.data);
+    ApprovedNetworks::new(config.reach.iter().map(|network| network.0).collect(), own.map(|it| it.port()).collect())
 }

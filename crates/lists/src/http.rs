@@ -44,7 +44,7 @@ pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
         Some(bearer) => Some(resolved(bearer).await?),
         None => None,
     };
-    let pool = client.pool(Route::direct(Reach::Anywhere, from.tls_ca.clone()));
+    let pool = client.pool(Route::direct(Reach::anywhere(), from.tls_ca.clone()));
     let mut url = Url::parse(&from.url).map_err(|error| format!("`url`: {error}"))?;
     let mut read = PagedRead { from, first: url.clone(), pool, bearer, bytes: 0 };
     // The query string may contain a secret, so messages leave it out.

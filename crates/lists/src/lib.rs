@@ -18,9 +18,10 @@ use futures_util::future::BoxFuture;
 use tenure_aws::Provider;
 use tenure_document::{
     catalog::{ListError, RowFormat, RowSource},
+    host::{Host, HostLocation},
     list::{MAX_LIST_BYTES, RowList, text::parse},
 };
-use tenure_net::http::HttpClient;
+use tenure_net::{http::HttpClient, reach::ApprovedNetworks};
 use tenure_pipeline::row_reader::RowReader;
 use tenure_sources::exec::ExecList;
 use tenure_system::access::FlowAccess;
@@ -33,13 +34,20 @@ pub struct RowSources {
     access: FlowAccess,
     aws: Provider,
     http: HttpClient,
+    networks: ApprovedNetworks,
 }
 
 impl RowSources {
     /// Creates a reader of catalog rows. `exec` lists the commands that the operator allows, and `access` lists the
     /// allowed environment variables and files. `aws` provides this node's AWS credentials.
     pub fn new(exec: ExecList, access: FlowAccess, aws: Provider) -> RowSources {
-        RowSources { exec, access, aws, http: HttpClient::default() }
+        RowSources { exec, access, aws, http: HttpClient::default(), networks: ApprovedNetworks::default() }
+    }
+
+    /// Sets the private networks in which rows need no approval.
+    #[must_use]
+    pub fn reaching(self, networks: ApprovedNetworks) -> RowSources {
+        RowSources { networks, ..self }
     }
 }
 
@@ -50,6 +58,10 @@ impl RowReader for RowSources {
             blocking(move || access.check_rows(&source).map_err(|reason| ListError(reason.detail))).await?;
             self.read_allowed(from).await
         })
+    }
+
+    fn locate<'a>(&'a self, host: &'a Host) -> BoxFuture<'a, Option<HostLocation>> {
+        Box::pin(self.networks.locate(host))
     }
 }
 

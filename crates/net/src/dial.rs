@@ -1,16 +1,13 @@
 //! Opens TCP connections, with keepalive probes to detect a dead peer.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{net::SocketAddr, time::Duration};
 
 use rustix::net::sockopt;
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_system::descriptors;
 use tokio::net::TcpStream;
 
-use crate::{attempts::first_success, names};
+use crate::{attempts::first_success, reach::Reach};
 
 /// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(15);
@@ -22,30 +19,23 @@ const MAX_KEEPALIVE_PROBES: u32 = 3;
 /// Delay before the next address of a host is tried while the previous attempt is still pending (RFC 8305).
 pub(crate) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Connects to `host:port`, using the first of its addresses that accepts.
-pub async fn dial(address: &str) -> Result<TcpStream, Reason> {
-    dial_where(address, |_| true).await
+/// Connects to `host:port`, using the first of its addresses within `reach` that accepts. `is_encrypted` is true if the
+/// connection will use TLS.
+pub async fn dial(address: &str, reach: &Reach, is_encrypted: bool) -> Result<TcpStream, Reason> {
+    dial_named(address, address, reach, is_encrypted).await
 }
 
-/// Connects to `host:port`, trying only the IP addresses for which `is_allowed` returns true.
-pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> bool) -> Result<TcpStream, Reason> {
-    dial_named(address, address, is_allowed).await
-}
-
-/// Connects like [`dial_where`]. Errors refer to the server as `name`.
+/// Connects like [`dial`]. Errors refer to the server as `name`.
 pub(crate) async fn dial_named(
     address: &str,
     name: &str,
-    is_allowed: impl Fn(IpAddr) -> bool,
+    reach: &Reach,
+    is_encrypted: bool,
 ) -> Result<TcpStream, Reason> {
     let unreachable = |error: &dyn std::fmt::Display| {
         Reason::new(Code::SourceUnreachable, format!("cannot connect to {name}: {error}"))
     };
-    let addresses = names::addresses(address).await.map_err(|error| unreachable(&error))?;
-    let (addresses, refused): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|it| is_allowed(it.ip()));
-    if addresses.is_empty() && !refused.is_empty() {
-        return Err(unreachable(&"the address is outside the allowed networks"));
-    }
+    let addresses = reach.addresses(address, is_encrypted).await.map_err(|error| unreachable(&error))?;
     let stream = any_of(addresses).await.map_err(|errors| match errors.into_iter().next() {
         Some(DialError::NoDescriptors(reason)) => reason,
         Some(DialError::Failed(error)) => unreachable(&error),
@@ -94,7 +84,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_has_tcp_keepalive_that_detects_a_dead_peer_in_30_seconds() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = dial(&listener.local_addr().unwrap().to_string()).await.unwrap();
+        let stream = dial(&listener.local_addr().unwrap().to_string(), &Reach::anywhere(), false).await.unwrap();
         assert!(sockopt::socket_keepalive(&stream).unwrap());
         let found_dead = sockopt::tcp_keepidle(&stream).unwrap()
             + sockopt::tcp_keepintvl(&stream).unwrap() * sockopt::tcp_keepcnt(&stream).unwrap();

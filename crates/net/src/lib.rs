@@ -18,3 +18,4 @@ pub mod tls;
 pub mod transcript;
 pub mod unauthorized;
 pub mod upstreams;
+pub mod zone;

@@ -3,11 +3,7 @@
 //! A second connection could replace a feed's only one, or count against a rate limit. On Linux, the probe therefore
 //! delays the last packet of the TCP handshake, and sends a reset instead. Load balancers check their servers like this.
 
-use std::{
-    io,
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, time::Duration};
 
 use rustix::{
     io::Errno,
@@ -16,26 +12,25 @@ use rustix::{
 use tenure_document::flow::{Reason, reason::Code};
 use tokio::task::spawn_blocking;
 
-use crate::{attempts::first_success, dial::CONNECTION_ATTEMPT_DELAY, names};
+use crate::{attempts::first_success, dial::CONNECTION_ATTEMPT_DELAY, reach::Reach};
 
 /// The timeout for one address. It allows for one lost packet.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Maximum number of a host's addresses that are tried. Each attempt occupies a thread.
 const MAX_ADDRESSES: usize = 4;
 
-/// Fails unless `host:port` accepts connections at one of the IP addresses for which `is_allowed` returns true.
-pub async fn probe(address: &str, is_allowed: impl Fn(IpAddr) -> bool) -> Result<(), Reason> {
+/// Fails unless `host:port` accepts connections at one of its addresses within `reach`.
+pub async fn probe(address: &str, reach: &Reach, is_encrypted: bool) -> Result<(), Reason> {
     let unreachable = |error: &dyn std::fmt::Display| {
         Reason::new(Code::SourceUnreachable, format!("cannot connect to {address}: {error}"))
     };
-    let mut addresses = names::addresses(address).await.map_err(|error| unreachable(&error))?;
-    addresses.retain(|it| is_allowed(it.ip()));
+    let mut addresses = reach.addresses(address, is_encrypted).await.map_err(|error| unreachable(&error))?;
     addresses.truncate(MAX_ADDRESSES);
     // The kernel completes the handshake after 200 ms, so the reset must not wait for a busy runtime.
     let attempts = addresses.into_iter().map(|address| async move { spawn_blocking(move || knock(address)).await? });
     first_success(attempts, CONNECTION_ATTEMPT_DELAY).await.map_err(|errors| match errors.first() {
         Some(error) => unreachable(error),
-        None => unreachable(&"the host name resolves to no allowed address"),
+        None => unreachable(&"the host name resolves to no address"),
     })
 }
 
@@ -65,7 +60,7 @@ mod tests {
     async fn a_server_does_not_accept_a_connection_from_a_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        assert_eq!(probe(&address.to_string(), |_| true).await, Ok(()));
+        assert_eq!(probe(&address.to_string(), &Reach::anywhere(), false).await, Ok(()));
         let client = TcpStream::connect(address).unwrap();
         assert_eq!(listener.accept().unwrap().1, client.local_addr().unwrap());
     }
@@ -73,11 +68,12 @@ mod tests {
     #[tokio::test]
     async fn a_probe_fails_if_the_port_is_closed_or_the_address_is_not_allowed() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let error = probe(&listener.local_addr().unwrap().to_string(), |_| false).await.unwrap_err();
+        let error =
+            probe(&listener.local_addr().unwrap().to_string(), &Reach::public_and(&[]), false).await.unwrap_err();
         assert!(error.detail.ends_with("no allowed address"), "{error}");
         // The client's port is in use, but nothing listens on it.
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let error = probe(&client.local_addr().unwrap().to_string(), |_| true).await.unwrap_err();
+        let error = probe(&client.local_addr().unwrap().to_string(), &Reach::anywhere(), false).await.unwrap_err();
         assert!(error.code == Code::SourceUnreachable && error.detail.contains("refused"), "{error}");
     }
 }

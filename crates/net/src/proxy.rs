@@ -32,7 +32,7 @@ use tokio::{
 };
 use tower::{ServiceExt as _, service_fn};
 
-use crate::dial::{dial, dial_named};
+use crate::{dial::dial_named, reach::Reach};
 
 /// Timeout for connecting to a proxy and opening a tunnel. It is shorter than the timeout for opening a source, so that
 /// the error names the proxy.
@@ -47,14 +47,6 @@ pub struct Proxy {
     pub url: ProxyUrl,
     /// Whether servers in private networks, and in those that the route lists, are reached without the proxy.
     pub is_for_external_only: bool,
-}
-
-/// Connects to `host:port`, through the proxy if there is one.
-pub async fn connect(proxy: Option<&Proxy>, address: &str) -> Result<TcpStream, Reason> {
-    match proxy {
-        Some(proxy) => Box::pin(proxy.tunnel(address)).await,
-        None => dial(address).await,
-    }
 }
 
 impl Proxy {
@@ -88,7 +80,10 @@ impl Proxy {
     pub(crate) async fn dial(&self) -> Result<TcpStream, Reason> {
         let late =
             |_| Reason::new(Code::SourceUnreachable, format!("no connection to {self} within {PROXY_TIMEOUT:?}"));
-        timeout(PROXY_TIMEOUT, dial_named(&self.url.address, &self.to_string(), |_| true)).await.map_err(late)?
+        // Only the operator can name a proxy.
+        timeout(PROXY_TIMEOUT, dial_named(&self.url.address, &self.to_string(), &Reach::anywhere(), false))
+            .await
+            .map_err(late)?
     }
 
     /// Opens a tunnel to `host:port`. The first byte that is read from the result is the upstream's first byte.

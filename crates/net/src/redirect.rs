@@ -59,17 +59,9 @@ pub fn changes_to_get(status: StatusCode, method: &Method) -> bool {
 /// Returns the route for a request that has left its own server. `own` is the route of the first request, and
 /// `redirected_by` is the server that sent the latest redirect. The new route has no client certificate.
 pub fn route_to_other_server(own: &Route, redirected_by: Option<IpAddr>) -> Route {
-    let reach = reach_of_other_server(&own.reach, redirected_by);
+    let reach = own.reach.after_redirect(redirected_by);
     let files = Files { ca: own.files.ca.clone(), ..Files::default() };
     Route { reach, files, proxy: own.proxy.clone(), is_bulk: own.is_bulk }
-}
-
-fn reach_of_other_server(own: &Reach, named_by: Option<IpAddr>) -> Reach {
-    match own {
-        // The listed networks are for the request's own server, which must not send it to other hosts in them.
-        Reach::PublicAnd(_) => Reach::PublicAnd(Vec::new()),
-        Reach::Anywhere => Reach::redirected_by(named_by),
-    }
 }
 
 /// A request whose response may name the next server. That server is subject to the same rules as after a redirect.
@@ -88,7 +80,7 @@ impl Referrer {
     pub fn reach_of(&self, to: &Uri) -> Option<Reach> {
         (!is_downgrade(&self.uri, to)).then(|| match is_same_server(&self.uri, to) {
             true => self.reach.clone(),
-            false => reach_of_other_server(&self.reach, self.server),
+            false => self.reach.after_redirect(self.server),
         })
     }
 }
@@ -104,9 +96,10 @@ mod tests {
     #[test]
     fn a_public_server_can_name_neither_a_private_address_nor_one_without_tls() {
         let (uri, server) = (Uri::from_static("https://api.example/ticket"), "11.0.0.1".parse().ok());
-        let referrer = Referrer { uri, server, reach: Reach::Anywhere };
+        let referrer = Referrer { uri, server, reach: Reach::anywhere() };
         let allows = |to: &'static str, address: &str| {
-            referrer.reach_of(&Uri::from_static(to)).map(|reach| reach.allows(address.parse().unwrap(), true))
+            let host = tenure_document::host::Host::at(address, 443);
+            referrer.reach_of(&Uri::from_static(to)).map(|reach| reach.allows_unresolved(&host, true))
         };
         assert_eq!(allows("wss://eu.example/", "11.0.0.2"), Some(true));
         assert_eq!(allows("wss://eu.example/", "10.0.0.2"), Some(false));

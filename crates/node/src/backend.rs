@@ -37,6 +37,7 @@ use tenure_document::{
     catalog::CatalogDocument,
     features::Features,
     flow::{Document, Reason, Spec, spec::Secret},
+    host::Host,
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     release::Unread,
@@ -287,13 +288,15 @@ pub enum HoldChange {
 }
 
 /// An operator's request concerning a catalog.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CatalogChange {
     /// Read the catalog's rows now.
     Read,
     /// Approve changes that the catalog is holding back. These are either flow removals, or updates that were paused
     /// because an earlier group of updates (a wave) failed. The digest identifies the exact list of changes to approve.
     Approve(ListDigest),
+    /// Let the catalog's rows use the hosts that these patterns include.
+    ApproveHosts(Vec<Host>),
     /// Change no existing flow until the catalog is resumed or rolled back.
     Pause,
     /// End a pause.

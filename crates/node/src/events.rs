@@ -265,7 +265,9 @@ impl Event {
             (Some(b), Some(a)) if b.requested_node != a.requested_node => {
                 ("flow.wished", format!("move to {} requested", a.requested_node.as_ref()?))
             }
-            (Some(b), Some(a)) if b.document != a.document => ("flow.updated", "document replaced".to_owned()),
+            (Some(b), Some(a)) if b.document != a.document && !b.document.is_written_like(&a.document) => {
+                ("flow.updated", "document replaced".to_owned())
+            }
             (Some(b), Some(a)) if a.acknowledged.is_some() && b.acknowledged != a.acknowledged => {
                 ("flow.acknowledged", "missing records acknowledged".to_owned())
             }

@@ -7,6 +7,7 @@ use tenure_document::flow::{
     Reason, Spec,
     spec::{Column, Database, DatabaseAddress},
 };
+use tenure_net::reach::Reach;
 use tenure_pipeline::{
     sink::{FlowSink, Hub},
     world::World,
@@ -41,6 +42,8 @@ pub(crate) struct HubSettings<'s> {
     pub(crate) database: &'s Database,
     /// The result of [`DatabaseKind::address`].
     pub(crate) address: &'s str,
+    /// What the hosts in that address may resolve to.
+    pub(crate) reach: Reach,
     /// The label of this process's connections.
     pub(crate) application_name: &'s str,
     pub(crate) budgets: &'s Budgets,

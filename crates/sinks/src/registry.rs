@@ -14,11 +14,14 @@ use tenure_document::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Codec, Database, Sink},
+        spec::{Codec, Database, HostField, Sink},
     },
     id::FlowId,
 };
-use tenure_net::http::HttpClient;
+use tenure_net::{
+    http::HttpClient,
+    reach::{ApprovedNetworks, Reach},
+};
 use tenure_pipeline::{
     outlets::Outlets,
     push::{Checkpoints, PushSink},
@@ -61,6 +64,7 @@ struct Registry {
     body_files: OnceLock<Arc<BodyFiles>>,
     outlets: OnceLock<Outlets>,
     access: OnceLock<FlowAccess>,
+    networks: OnceLock<ApprovedNetworks>,
     /// A lock that is held while a sink's shared connections are set up, so that they are never set up twice for one
     /// address. The setup may read files.
     starting: Mutex<()>,
@@ -71,8 +75,8 @@ struct Registry {
 /// The open sink connections that flows share, keyed by database address.
 #[derive(Default)]
 struct Open {
-    /// The hubs by their kind of database and their address.
-    databases: HashMap<(&'static str, String), Weak<dyn DatabaseHub>>,
+    /// The hubs by their kind of database, their address and what that may resolve to.
+    databases: HashMap<(&'static str, String, Reach), Weak<dyn DatabaseHub>>,
     stdout: Weak<StdoutHub>,
     /// Caches the shared sink connections by the address as written in a flow document, before secrets and symbolic
     /// links are resolved. Each entry points to the connections that the address last resolved to.
@@ -101,6 +105,7 @@ impl Sinks {
             body_files: OnceLock::new(),
             outlets: OnceLock::new(),
             access: OnceLock::new(),
+            networks: OnceLock::new(),
             starting: Mutex::default(),
             open: Mutex::default(),
         }))
@@ -141,6 +146,13 @@ impl Sinks {
         self
     }
 
+    /// Sets the private networks in which a row may choose a database.
+    #[must_use]
+    pub fn reaching(self, networks: ApprovedNetworks) -> Sinks {
+        self.0.networks.get_or_init(|| networks);
+        self
+    }
+
     /// Returns the flow's handle to its sink, like [`SinkOpener::open`] but on the calling thread. May block, so do not
     /// call it on an async worker thread.
     ///
@@ -157,17 +169,24 @@ impl Registry {
         self.open.lock()
     }
 
-    /// Returns the hub for the database of `sink`, and starts it if none is open.
-    fn database(&self, sink: &Sink) -> Result<Arc<dyn DatabaseHub>, Reason> {
+    /// Returns the hub for the flow's database, and starts it if none is open.
+    fn database(&self, spec: &Spec) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        let (sink, networks) = (&spec.sink, self.networks.get_or_init(ApprovedNetworks::default));
+        let reach = Reach::of_flow(spec, &[HostField::Sink], networks);
         let found = built::find(sink.kind()).zip(sink.database());
         let (kind, database) = found.ok_or_else(|| built::not_built(sink.kind()))?;
-        let hub = self.shared(kind, &database).map_err(|reason| SinkLabel(sink).annotate(&reason))?;
+        let hub = self.shared(kind, &database, reach).map_err(|reason| SinkLabel(sink).annotate(&reason))?;
         self.remember(database, hub.clone());
         Ok(hub)
     }
 
-    fn shared(&self, kind: &dyn DatabaseKind, database: &Database) -> Result<Arc<dyn DatabaseHub>, Reason> {
-        let key = (kind.kind(), kind.address(database)?);
+    fn shared(
+        &self,
+        kind: &dyn DatabaseKind,
+        database: &Database,
+        reach: Reach,
+    ) -> Result<Arc<dyn DatabaseHub>, Reason> {
+        let key = (kind.kind(), kind.address(database)?, reach.clone());
         let held = || self.opened().databases.get(&key).and_then(Weak::upgrade);
         if let Some(hub) = held() {
             return Ok(hub);
@@ -177,7 +196,7 @@ impl Registry {
             return Ok(hub);
         }
         let (Registry { application_name, budgets, .. }, world) = (self, Arc::clone(&self.world));
-        let hub = kind.start(HubSettings { database, address: &key.1, application_name, budgets, world })?;
+        let hub = kind.start(HubSettings { database, address: &key.1, reach, application_name, budgets, world })?;
         let hubs = &mut self.opened().databases;
         hubs.retain(|_, hub| hub.strong_count() > 0);
         hubs.insert(key, Arc::downgrade(&hub));
@@ -236,7 +255,7 @@ impl Registry {
                 Arc::new(PushSink::new(spec, Box::new(receiver), checkpoints, Arc::clone(&self.world)))
             }
             Sink::Stdout(_) => Arc::new(self.stdout().handle()),
-            database => self.database(database)?.handle(spec, self.rejections.clone()),
+            _ => self.database(spec)?.handle(spec, self.rejections.clone()),
         })
     }
 
@@ -244,11 +263,11 @@ impl Registry {
         self.access.get().map_or(Ok(()), |access| access.check_sink(sink))
     }
 
-    fn hub(&self, sink: &Sink) -> Result<Arc<dyn Hub>, Reason> {
-        self.check_access(sink)?;
+    fn hub(&self, spec: &Spec) -> Result<Arc<dyn Hub>, Reason> {
+        self.check_access(&spec.sink)?;
         let _guard = self.runtime.enter();
         // The other sinks have no fences. The hub of stdout reports that for every flow, so they all use it.
-        Ok(if sink.capabilities().is_fenced() { self.database(sink)? } else { self.stdout() })
+        Ok(if spec.sink.capabilities().is_fenced() { self.database(spec)? } else { self.stdout() })
     }
 
     /// Finds the shared sink connections that these flows use. Open connections are looked up by the address as written
@@ -265,7 +284,7 @@ impl Registry {
         }
         let registry = Arc::clone(self);
         let hub = tokio::select! {
-            hub = self.blocking.clone().run(move || registry.hub(&spec.sink)) => hub,
+            hub = self.blocking.clone().run(move || registry.hub(&spec)) => hub,
             () = self.world.sleep(RESOLVE_TIMEOUT) => Err(Reason::new(
                 Code::SinkUnreachable,
                 "timed out reading the files that hold the sink's address; check the disk that they are on",

@@ -13,7 +13,9 @@ use tenure_document::flow::{
     reason::Code,
     spec::{Secret, SourceSettings},
 };
-use tenure_net::{attempts::first_success, oauth2::TokenClient, tls::Trust, upstreams::ConnectionAttempt};
+use tenure_net::{
+    attempts::first_success, oauth2::TokenClient, reach::Reach, tls::Trust, upstreams::ConnectionAttempt,
+};
 use tenure_pipeline::source::{MessageSource, Source, SourceSecrets};
 
 use crate::registry::SchemaLoader;
@@ -33,6 +35,8 @@ pub(crate) struct BrokerOpening {
     pub(crate) position: Option<Box<str>>,
     pub(crate) secrets: SourceSecrets,
     pub(crate) schemas: Option<Arc<SchemaLoader>>,
+    /// The addresses for the servers that the document names.
+    pub(crate) reach: Reach,
     pub(crate) trust: Trust,
     pub(crate) tokens: TokenClient,
     pub(crate) call: ConnectionAttempt,

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::BytesMut;
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_net::{dial::dial, http::DEFAULT_USER_AGENT, tls::Files};
+use tenure_net::{dial::dial, http::DEFAULT_USER_AGENT, reach::Reach, tls::Files};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Sleep, sleep},
@@ -42,6 +42,8 @@ pub(crate) struct BrokerSocket {
     stream: Box<dyn ByteStream>,
     /// The broker's `host:port`.
     pub(crate) address: String,
+    #[cfg(feature = "kafka")]
+    pub(crate) peer: std::net::SocketAddr,
     /// The bytes that have been received but not decoded.
     pub(crate) input: BytesMut,
     output: Vec<u8>,
@@ -51,11 +53,13 @@ pub(crate) struct BrokerSocket {
 }
 
 impl BrokerSocket {
-    pub(crate) async fn connect(address: &str) -> Result<BrokerSocket, Reason> {
-        let (stream, address) = (Box::new(dial(address).await?), address.to_owned());
+    pub(crate) async fn connect(address: &str, reach: &Reach) -> Result<BrokerSocket, Reason> {
+        let stream = dial(address, reach, false).await?;
         Ok(BrokerSocket {
-            stream,
-            address,
+            #[cfg(feature = "kafka")]
+            peer: stream.peer_addr().map_err(|error| Reason::new(Code::SourceClosed, format!("{address}: {error}")))?,
+            stream: Box::new(stream),
+            address: address.to_owned(),
             input: BytesMut::new(),
             output: Vec::new(),
             needs_flush: false,

@@ -118,7 +118,7 @@ impl<'d> Get<'d> {
         let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.message_value(name)));
         let body = body.transpose()?.map(Bytes::from);
         let proxy = secrets.proxy(document)?;
-        let reach = names.reach(Reach::of(http.reach.as_deref()), &http.url, &uri)?;
+        let reach = names.reach(document, &http.url, &uri)?;
         Ok(Get {
             document,
             http,

@@ -30,6 +30,7 @@ pub mod nats;
 pub mod opener;
 pub mod paging;
 mod placeholders;
+mod reach;
 mod read_ahead;
 mod registry;
 mod request;

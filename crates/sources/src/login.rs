@@ -12,12 +12,11 @@ use hyper::{
 use tenure_document::flow::{
     Reason,
     reason::Code,
-    spec::{Document, HttpSource, LoginRequest, ResponsePart, SourceKind},
+    spec::{Document, LoginRequest, ResponsePart, SourceKind},
 };
 use tenure_net::{
     error_response::HttpErrorResponse,
     http::{HttpBody, HttpClient, RequestBody, Route, Timeouts, basic_auth, header_map, method},
-    reach::Reach,
     redirect::{self, MAX_REDIRECTS, Referrer},
     tls::Files,
     transcript::{self, Transmission, report},
@@ -58,8 +57,7 @@ impl LoginCall<'_> {
         let uri = request::uri(document, &request.url, |name| values.value(name)).map_err(|why| invalid(&why))?;
         let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
         let call = call.filter(|_| is_http).ok_or_else(|| invalid("it must start with http:// or https://"))?;
-        let own = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
-        let reach = values.reach(own, &request.url, &uri)?;
+        let reach = values.reach(document, &request.url, &uri)?;
         let route =
             Route { reach: reach.clone(), files: tls_files(document), proxy: secrets.proxy(document)?, is_bulk: false };
         let (mut outgoing, pool) = (self.build(&uri)?, client.pool(route));

@@ -20,7 +20,7 @@ use tenure_net::{
     http::{HttpClient, Route},
     oauth2::{ClientCredentials, RefreshToken, RefreshTokenStore, TokenClient, TokenRequest},
     probe::probe,
-    reach::Reach,
+    reach::{ApprovedNetworks, Reach},
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
 };
@@ -39,6 +39,7 @@ use crate::{
     ingest::Inlets,
     login::LoginCall,
     placeholders::{PlaceholderValues, add_time_and_signatures, fixed_values},
+    reach,
     reader_thread::ReaderThread,
     registry::SchemaLoader,
     request,
@@ -52,6 +53,7 @@ use crate::{
 pub struct Sources {
     exec: Arc<ExecList>,
     access: Arc<FlowAccess>,
+    networks: ApprovedNetworks,
     http: HttpClient,
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
@@ -90,6 +92,7 @@ impl Sources {
         Sources {
             exec: Arc::new(exec),
             access: Arc::default(),
+            networks: ApprovedNetworks::default(),
             http: http.clone(),
             inlets: Inlets::default(),
             upstreams,
@@ -114,6 +117,12 @@ impl Sources {
         Sources { access: Arc::new(access), ..self }
     }
 
+    /// Sets the private networks that rows and upstreams may choose.
+    #[must_use]
+    pub fn reaching(self, networks: ApprovedNetworks) -> Sources {
+        Sources { networks, ..self }
+    }
+
     /// Sets the registry through which `ingest` flows receive their records.
     #[must_use]
     pub fn fed_by(self, inlets: Inlets) -> Sources {
@@ -136,7 +145,9 @@ impl Sources {
     /// Returns an opener for previews that obeys the same rules and connection limits, but shares no login or token.
     pub fn for_trials(&self) -> Sources {
         let (access, upstreams) = (Arc::clone(&self.access), Arc::clone(&self.upstreams));
-        Sources { access, upstreams, ..Sources::new(ExecList::clone(&self.exec)) }.for_preview()
+        Sources { access, upstreams, ..Sources::new(ExecList::clone(&self.exec)) }
+            .reaching(self.networks.clone())
+            .for_preview()
     }
 
     /// Overrides the default timeout for opening a source and for its `hello`, [`OPEN_TIMEOUT`].
@@ -179,14 +190,18 @@ impl Opener for Sources {
             let values = fixed_values(&spec, &secrets, None)?;
             let value = |name: &str| values.value(name);
             let probed = if let Some(proxy) = secrets.proxy(&spec)? {
-                probe(&proxy.url.address, |_| true).await
+                probe(&proxy.url.address, &Reach::anywhere(), false).await
             } else {
                 // If a login names the server, only the login's own server is known.
-                let of_login = || request::address_of(&spec, &spec.source.side_requests().next()?.url, value);
-                let Some(address) = upstream_address(&spec, value).or_else(of_login) else { return Ok(()) };
-                let reach = Reach::of(spec.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
-                let uri = spec.source.url().and_then(|url| request::uri(&spec, url, value).ok());
-                probe(&address, |ip| reach.allows(ip, uri.as_ref().is_some_and(request::is_secure))).await
+                let of_source = upstream_address(&spec, value).map(|address| (address, spec.source.url()));
+                let of_login = || {
+                    let url = &*spec.source.side_requests().next()?.url;
+                    Some((request::address_of(&spec, url, value)?, Some(url)))
+                };
+                let Some((address, url)) = of_source.or_else(of_login) else { return Ok(()) };
+                let uri = url.and_then(|url| request::uri(&spec, url, value).ok());
+                probe(&address, &reach::of(&spec, url, &all.networks), uri.as_ref().is_some_and(request::is_secure))
+                    .await
             };
             probed.map_err(|reason| secrets.redact_reason(reason))
         })
@@ -211,7 +226,13 @@ impl Opener for Sources {
             let converter = conversion::load(&spec).await?;
             if !messages.is_empty() {
                 let secrets = SourceSecrets::of(&spec).await?;
-                let loader = SchemaLoader::of(&spec, converter.as_ref(), &secrets, &all.http, all.timeout_after)?;
+                let loader = SchemaLoader::of(
+                    &spec,
+                    converter.as_ref(),
+                    &secrets,
+                    (&all.http, &all.networks),
+                    all.timeout_after,
+                )?;
                 for (loader, message) in loader.iter().cycle().zip(&messages) {
                     if let Some(id) = loader.needed_by(message) {
                         Arc::clone(loader).load(id).await?;
@@ -252,7 +273,8 @@ impl Sources {
         let outcome = if spec.logins().next().is_some() || !spec.source.login.is_empty() || spec.uses_clock() {
             Box::pin(self.log_in(spec, &secrets, position, connect)).await
         } else {
-            let values = fixed_values(spec, &secrets, position)?;
+            let values =
+                PlaceholderValues { networks: self.networks.clone(), ..fixed_values(spec, &secrets, position)? };
             connect(Attempt { values, secrets: secrets.clone(), call: None }).await
         };
         outcome.map_err(|reason| secrets.redact_reason(reason))
@@ -347,7 +369,8 @@ impl Sources {
         call: Option<ConnectionAttempt>,
     ) -> Result<Attempt, Reason> {
         let Login { spec, secrets, position, tokens } = login;
-        let mut values = PlaceholderValues { saved, ..fixed_values(spec, secrets, *position)? };
+        let mut values =
+            PlaceholderValues { saved, networks: self.networks.clone(), ..fixed_values(spec, secrets, *position)? };
         let address = match url {
             Some(url) => request::address_of(spec, url, |name| values.value(name)),
             None => upstream_address(spec, |name| values.value(name)),
@@ -395,10 +418,10 @@ impl Sources {
         // Each source's future is boxed, so that a flow which waits for its turn reserves no memory for any of them.
         let source = match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
-                let proxy = secrets.proxy(document)?;
+                let route = tcp::route(tcp, reach::of(document, None, &self.networks), secrets.proxy(document)?);
                 let call = self.turn(call, &tcp.address, document).await;
                 let opening =
-                    Box::pin(tcp::open(tcp, proxy, script(values, "\n")?, self.http.trust().clone(), call, watch()));
+                    Box::pin(tcp::open(tcp, route, script(values, "\n")?, self.http.trust().clone(), call, watch()));
                 self.with_timeout(opening).await?.await
             }
             Some(SourceKind::WebSocket(ws)) => {
@@ -422,7 +445,14 @@ impl Sources {
                     spec: Arc::clone(spec),
                     position: position.filter(|it| !it.0.is_empty()).map(|it| it.0.clone()),
                     secrets: secrets.clone(),
-                    schemas: SchemaLoader::of(spec, converter.as_ref(), &secrets, &self.http, self.timeout_after)?,
+                    schemas: SchemaLoader::of(
+                        spec,
+                        converter.as_ref(),
+                        &secrets,
+                        (&self.http, &self.networks),
+                        self.timeout_after,
+                    )?,
+                    reach: reach::of(document, None, &self.networks),
                     trust: self.http.trust().clone(),
                     tokens: self.tokens.clone(),
                     call: self.turn(call, &address, document).await,
@@ -508,13 +538,14 @@ pub(crate) fn token_request(
 ) -> Result<TokenRequest, Reason> {
     let (id, secret) = (secrets.resolve(&login.client_id)?, secrets.value(&login.client_secret)?.to_owned());
     let credentials = ClientCredentials::of_login(login, id, secret);
-    let reach = Reach::of(document.source.get::<HttpSource>().and_then(|http| http.reach.as_deref()));
+    // Neither a row nor an upstream can choose the endpoint.
+    let reach = reach::listed(document).unwrap_or_else(Reach::anywhere);
     let route = Route { proxy: secrets.proxy(document)?, ..Route::direct(reach, login.tls_ca.clone()) };
     Ok(TokenRequest::new(credentials, route, timeout).with_detailed_errors())
 }
 
 /// Returns the `host:port` of the flow's upstream, if it has one. `value` looks up the placeholders in its URL.
 fn upstream_address(document: &Document, value: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let address = document.source.settings()?.address();
+    let address = document.source.settings()?.addresses().into_iter().next();
     address.or_else(|| request::address_of(document, document.source.url()?, value))
 }

@@ -25,12 +25,15 @@ use tenure_document::flow::{
     },
 };
 use tenure_net::{
-    reach::Reach,
+    reach::{ApprovedNetworks, Reach},
     transcript::{Transmission, report},
 };
 use tenure_pipeline::source::SourceSecrets;
 
-use crate::saved::{KeptLogin, SavedValue};
+use crate::{
+    reach,
+    saved::{KeptLogin, SavedValue},
+};
 
 /// The values for the placeholders in a flow's message templates.
 #[derive(Default)]
@@ -48,6 +51,8 @@ pub(crate) struct PlaceholderValues {
     pub(crate) saved: Vec<SavedValue>,
     /// The login that `saved` comes from, if the flow keeps it for later requests.
     pub(crate) login: Option<Arc<KeptLogin>>,
+    /// The private networks that these values may lead to.
+    pub(crate) networks: ApprovedNetworks,
 }
 
 impl PlaceholderValues {
@@ -91,10 +96,10 @@ impl PlaceholderValues {
         self.saved.iter().rfind(|saved| saved.name == name)
     }
 
-    /// Returns the addresses that a request to `uri` may reach. They are `own`, unless a saved value has chosen the
-    /// server in the URL's `template`.
-    pub(crate) fn reach(&self, own: Reach, template: &str, uri: &Uri) -> Result<Reach, Reason> {
-        let mut reach = own;
+    /// Returns the addresses that a request to `uri` may reach. They depend on whether a row or a saved value has chosen
+    /// the server in the URL's `template`.
+    pub(crate) fn reach(&self, document: &Document, template: &str, uri: &Uri) -> Result<Reach, Reason> {
+        let mut reach = reach::of(document, Some(template), &self.networks);
         for saved in placeholders(server_part(template)).filter_map(|name| self.saved_value(name)) {
             let allowed = saved.referrer.as_ref().and_then(|referrer| referrer.reach_of(uri)).ok_or_else(|| {
                 let detail = format!(

@@ -14,12 +14,16 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use tenure_codec::conversion::{Converter, SchemaFormat};
 use tenure_document::{
-    flow::{Reason, Spec, reason::Code, spec::KafkaSource},
+    flow::{
+        Reason, Spec,
+        reason::Code,
+        spec::{HostField, KafkaSource},
+    },
     percent,
 };
 use tenure_net::{
     http::{ConnectionPool, HttpClient, Repeatable, RequestBody, Route, Timeouts, header_map},
-    reach::Reach,
+    reach::{ApprovedNetworks, Reach},
     tls::Files,
 };
 use tenure_pipeline::source::SourceSecrets;
@@ -74,7 +78,7 @@ impl SchemaLoader {
         spec: &Spec,
         converter: Option<&Arc<dyn Converter>>,
         secrets: &SourceSecrets,
-        http: &HttpClient,
+        (http, networks): (&HttpClient, &ApprovedNetworks),
         timeout: Duration,
     ) -> Result<Option<Arc<SchemaLoader>>, Reason> {
         let registry = spec.source.get::<KafkaSource>().and_then(|kafka| kafka.registry.as_deref());
@@ -84,7 +88,10 @@ impl SchemaLoader {
         let [ca, certificate, key] = [&registry.tls_ca, &registry.tls_cert, &registry.tls_key].map(Clone::clone);
         Ok(Some(Arc::new(SchemaLoader {
             converter,
-            pool: http.pool(Route { files: Files { ca, certificate, key }, ..Route::direct(Reach::Anywhere, None) }),
+            pool: http.pool(Route {
+                files: Files { ca, certificate, key },
+                ..Route::direct(Reach::of_flow(spec, &[HostField::Registry], networks), None)
+            }),
             url: registry.url.trim().trim_end_matches('/').to_owned(),
             authorization: login.map(|login| format!("Basic {}", BASE64_STANDARD.encode(login))),
             timeout,

@@ -8,7 +8,9 @@ use std::{
 
 use tenure_document::flow::{Reason, reason::Code, spec::Tcp};
 use tenure_net::{
-    proxy::{Proxy, connect},
+    http::Route,
+    proxy::Proxy,
+    reach::Reach,
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
@@ -23,26 +25,31 @@ use crate::{
     reader_thread::SocketWatch,
 };
 
+/// Returns how the source reaches its server.
+pub(crate) fn route(tcp: &Tcp, reach: Reach, proxy: Option<Proxy>) -> Route {
+    let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
+    Route { reach, files, proxy, is_bulk: false }
+}
+
 /// Connects, and performs the TLS handshake if configured.
 pub(crate) async fn open(
     tcp: &Tcp,
-    proxy: Option<Proxy>,
+    route: Route,
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
     watch: Option<SocketWatch>,
 ) -> Result<Greeting, Reason> {
-    let stream = connect(proxy.as_ref(), &tcp.address).await?;
+    let (stream, _) = route.open_socket(&tcp.address, tcp.tls).await?;
     if !tcp.tls {
         return Ok(begin(
             Connection { stream: ReadToEnd::new(stream), call, close: End::Closed, out: Vec::new(), watch },
             script,
         ));
     }
-    let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
     // A TLS session is large, and plain connections should not reserve memory for one.
     Box::pin(async move {
-        let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
+        let stream = trust.encrypt(route.files, &tcp.address, stream, || call.was_closed()).await?;
         Ok(begin(
             Connection { stream: ReadToEnd::new(stream), call, close: End::Record, out: Vec::new(), watch },
             script,

@@ -21,7 +21,6 @@ use tenure_document::{
 };
 use tenure_net::{
     http::{DEFAULT_USER_AGENT, Route, basic_auth},
-    reach::Reach,
     redirect::{self, MAX_REDIRECTS},
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
@@ -99,7 +98,7 @@ impl WebSocketTarget {
             let detail = "a parameter in `subprotocol` contains a space, a comma or a non-ASCII character";
             return Err(Reason::new(Code::SourceFailed, detail));
         }
-        let reach = names.reach(Reach::Anywhere, &ws.url, &uri)?;
+        let reach = names.reach(document, &ws.url, &uri)?;
         Ok(WebSocketTarget {
             uri,
             address,

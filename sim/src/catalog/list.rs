@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 use tenure_document::{
     catalog::{ListError, RowSource},
+    host::{Host, HostLocation, Zone},
     id::{FlowId, NodeName},
     list::RowList,
     moment::Rng,
@@ -29,6 +30,9 @@ pub const FEEDS: Range<u64> = 100..180;
 pub const MARKER: &str = "MARKER";
 /// The label of rows that must change nothing.
 pub(super) const POISON: &str = "poison";
+
+/// A host with this port has a link-local address, which no row may choose.
+const METADATA_PORT: u16 = 3;
 
 /// An upstream sends nothing to a flow that has this topic in its greeting, or as its label `topic`.
 pub const SILENT_TOPIC: &str = "nothing";
@@ -116,7 +120,11 @@ impl List {
             Manner::Fails | Manner::Stalls => return Err("the source fails".into()),
             Manner::Empty => rows.clear(),
             Manner::Lacks(some) => rows.truncate(rows.len() - some),
-            Manner::TwoBad => rows[..2].iter_mut().for_each(|row| *row = poisoned(&row["n"], None)),
+            Manner::TwoBad => {
+                rows.iter_mut()
+                    .zip([None, Some(METADATA_PORT)])
+                    .for_each(|(row, port)| *row = poisoned(&row["n"], port));
+            }
             Manner::HalfBad => {
                 rows.iter_mut()
                     .zip([None, Some(1)].into_iter().cycle())
@@ -160,6 +168,11 @@ pub struct ListReader {
 }
 
 impl RowReader for ListReader {
+    fn locate<'a>(&'a self, host: &'a Host) -> BoxFuture<'a, Option<HostLocation>> {
+        let zone = if host.port() == Some(METADATA_PORT) { Zone::LinkLocal } else { Zone::Public };
+        Box::pin(std::future::ready(Some(HostLocation { zone, is_allowed: zone == Zone::Public, is_own_port: false })))
+    }
+
     fn read<'a>(&'a self, _: &'a RowSource) -> BoxFuture<'a, Result<RowList, ListError>> {
         Box::pin(async move {
             let list = self.list.as_ref().ok_or("this run has no list")?;

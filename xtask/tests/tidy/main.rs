@@ -2,6 +2,7 @@
 
 mod build;
 mod compat;
+mod connections;
 mod cycles;
 mod error_text;
 mod error_types;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use tenure_control::catalog::{HostApprovals, MAX_APPROVED_HOSTS};
 use tenure_control::{
     catalog::{CatalogStatus, HarmedFlows, HeldFlows},
     flow_status::State,
@@ -10,6 +11,7 @@ use tenure_control::{
 use tenure_document::{
     catalog::BadRow,
     flow::spec::HasSecrets,
+    host::Host,
     id::{CatalogName, FlowId},
     moment::Moment,
 };
@@ -93,6 +95,9 @@ pub struct CatalogView {
     /// Warnings about the list as a whole, for example that the template uses a column that no row has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
+    /// The first 1,000 hosts that the rows may use, even if they are private or get the template's credentials.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub approved_hosts: Vec<String>,
     /// The first 1,000 flows whose rows are missing, starting with those that will be removed first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_rows: Vec<MissingRowView>,
@@ -282,6 +287,11 @@ impl CatalogView {
             spec: serde_json::to_value(document).unwrap_or_default(),
             bad: status.iter().flat_map(|status| &status.bad).map(BadRowView::from).collect(),
             notices: status.map(|status| status.notices.clone()).unwrap_or_default(),
+            approved_hosts: HostApprovals::of(snapshot.records(), name)
+                .approved()
+                .take(MAX_APPROVED_HOSTS)
+                .map(Host::to_string)
+                .collect(),
             missing_rows: MissingRowView::list(snapshot, name, now, |_| true),
             removals: status.and_then(|status| status.held_removals.as_ref()).map(held),
             pending_wave: status

@@ -16,7 +16,7 @@ use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
 use tenure_api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PositionChangeView};
-use tenure_document::{catalog::CatalogDocument, load::SampleFlow};
+use tenure_document::{catalog::CatalogDocument, host::Host, load::SampleFlow};
 use tenure_system::document_files;
 
 pub(super) use self::rollout::RolloutOptions;
@@ -76,12 +76,17 @@ pub(super) enum Catalog {
         /// The name of the catalog.
         name: String,
     },
-    /// Approve the removals or changes that a catalog is holding back.
+    /// Approve the removals, changes or hosts that a catalog is holding back.
     Approve {
         /// The name of the catalog.
         name: String,
         /// The digest printed by `tenure catalog show`. It identifies exactly which removals or changes you approve.
-        digest: String,
+        #[arg(required_unless_present = "host", conflicts_with = "host")]
+        digest: Option<String>,
+        /// Let the rows use this host, even if it is private or gets the template's credentials. Write HOST:PORT, HOST
+        /// for all ports, or '*.DOMAIN' for a domain's public hosts. Can be repeated.
+        #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with = "note")]
+        host: Vec<Host>,
         #[command(flatten)]
         note: Note,
     },
@@ -139,6 +144,9 @@ pub(super) struct Applied {
     /// The catalog's status after the read, or `None` in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<CatalogLine>,
+    /// The hosts that creating the catalog has approved.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    approved_hosts: Vec<String>,
 }
 
 impl Catalog {
@@ -162,11 +170,18 @@ impl Catalog {
             Catalog::Read { name } => {
                 let response: CatalogOutcomeView = client.post(&["v1", "catalogs", name, "read"], None).await?;
                 let outcome = CatalogOutcomeView { outcome: "read".to_owned(), ..response };
-                let read = Applied { outcome, status: Some(after_read(client, name).await?) };
+                let read =
+                    Applied { outcome, status: Some(after_read(client, name).await?), approved_hosts: Vec::new() };
                 read.print(client.format)?;
                 if read.is_ok() { Ok(()) } else { Err(Failure::Reported(1)) }
             }
-            Catalog::Approve { name, digest, note } => {
+            Catalog::Approve { name, digest: None, host, note } => {
+                let (client, body) = (note.attach(client), json!({ "hosts": host }));
+                let outcome = client.post(&["v1", "catalogs", name, "approve"], Some(&body)).await?;
+                Applied { outcome, status: Some(after_read(&client, name).await?), approved_hosts: Vec::new() }
+                    .print(client.format)
+            }
+            Catalog::Approve { name, digest, note, .. } => {
                 let (client, body) = (note.attach(client), json!({ "digest": digest }));
                 print_outcome(client.post(&["v1", "catalogs", name, "approve"], Some(&body)).await?, "approved")
             }
@@ -240,9 +255,14 @@ pub(super) async fn apply(
 ) -> Result<Applied, Failure> {
     let name = document.catalog.as_str();
     let query = [apply_query(dry_run, keep_positions), rollout.query()].concat();
-    let outcome = client.read(client.request(Method::PUT, &["v1", "catalogs", name], &query).json(document)).await?;
+    let outcome: CatalogOutcomeView =
+        client.read(client.request(Method::PUT, &["v1", "catalogs", name], &query).json(document)).await?;
     let status = if dry_run { None } else { Some(after_read(client, name).await?) };
-    Ok(Applied { outcome, status })
+    let approved_hosts = match !dry_run && outcome.outcome == "created" {
+        true => client.get::<CatalogView>(&["v1", "catalogs", name], &[]).await?.approved_hosts,
+        false => Vec::new(),
+    };
+    Ok(Applied { outcome, status, approved_hosts })
 }
 
 /// Waits until the catalog has been read and its new flows have been created, and returns its status.
@@ -307,6 +327,9 @@ impl Applied {
         let CatalogOutcomeView { name, outcome, preview, .. } = &self.outcome;
         preview.iter().try_for_each(|it| show::line(format!("{name} would be {outcome}: {}", output::forecast(it))))?;
         self.status.iter().try_for_each(|it| show::line(format!("{name} {outcome}: {}", output::summary(it))))?;
+        if !self.approved_hosts.is_empty() {
+            note(&format!("approved the hosts in the list: {}", output::hosts(&self.approved_hosts)));
+        }
         if self.status.as_ref().is_some_and(|it| it.to_change > 0 && it.paused) {
             note(&format!("{name} is paused; run `tenure catalog resume {name}` to change its flows"));
         } else if self.status.as_ref().is_some_and(|it| it.to_change > 0 && it.rollout.is_some()) {

@@ -27,13 +27,14 @@ use serde::Serialize;
 use serde_json::Value;
 use tenure_api::trial_runner::{TrialError, TrialLimits};
 use tenure_codec::record::Position;
-use tenure_config::RawConfig;
+use tenure_config::{Network, RawConfig};
 use tenure_document::{
     catalog::RowSource,
     flow::{
         OnLeaseLoss, Spec,
         spec::{DEFAULT_MAX_MESSAGE_BYTES, Readers, Span},
     },
+    host::Host,
     token::{Holder, Token},
 };
 use tenure_flow_rules::{
@@ -41,7 +42,7 @@ use tenure_flow_rules::{
     grant::{Grant, Validity},
     supervisor::Exit,
 };
-use tenure_net::transcript;
+use tenure_net::{reach::ApprovedNetworks, transcript};
 use tenure_node::backend::backfill_request;
 use tenure_pipeline::{
     pipeline,
@@ -109,6 +110,13 @@ pub(super) struct Trial {
     /// Connect even if the source has `readers: one`. The upstream may then disconnect a running flow.
     #[arg(long)]
     force: bool,
+    /// For a catalog: send the template's credentials to this host, although a row has chosen it. Write HOST:PORT, HOST
+    /// or '*.DOMAIN'. Can be repeated.
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    host: Vec<Host>,
+    /// The private networks to which a private upstream may redirect, as for `tenure up`.
+    #[arg(long, env = "TENURE_REACH", value_name = "NETWORK", value_delimiter = ',')]
+    reach: Vec<Network>,
     /// Also test the flow's `backfill`: wait for its `margin`, read the records that have just arrived from the history,
     /// and compare the rows.
     #[arg(long)]
@@ -183,7 +191,7 @@ impl Trial {
         chosen: Option<BackfillRequest>,
         (world, started): (&dyn World, i64),
     ) -> Result<BackfillReport, Failure> {
-        let (spec, opener) = (&*recorder.spec, &Sources::new(ExecList::default()).for_preview());
+        let (spec, opener) = (&*recorder.spec, &self.sources(ExecList::default()).for_preview());
         let trial = BackfillTrial { spec, opener, world, shown: self.records as usize };
         let Some(settings) = spec.backfill.as_ref().filter(|_| chosen.is_none()) else {
             return trial.run(&chosen.unwrap_or_default(), None).await;
@@ -214,7 +222,7 @@ impl Trial {
         wording::warn(&all.flows);
         let runs_command = all.catalogs.iter().any(|catalog| matches!(catalog.document.from, RowSource::Exec(_)));
         let commands = if runs_command { self.commands()? } else { ExecList::default() };
-        selection::select(all, self.id.as_deref(), commands).await
+        selection::select(all, self.id.as_deref(), commands, &self.host).await
     }
 
     /// Reads the commands that the settings file allows. A document alone can never run a command.
@@ -257,7 +265,7 @@ impl Trial {
             ));
         }
         let Some(command) = source.command() else {
-            return Ok(Arc::new(Sources::new(ExecList::default()).for_preview()));
+            return Ok(Arc::new(self.sources(ExecList::default()).for_preview()));
         };
         let commands = self.commands()?;
         if !commands.names().any(|name| name == command) {
@@ -267,7 +275,11 @@ impl Trial {
                 command
             )));
         }
-        Ok(Arc::new(Sources::new(commands)))
+        Ok(Arc::new(self.sources(commands)))
+    }
+
+    fn sources(&self, commands: ExecList) -> Sources {
+        Sources::new(commands).reaching(ApprovedNetworks::new(self.reach.iter().map(|it| it.0).collect(), Vec::new()))
     }
 }
 

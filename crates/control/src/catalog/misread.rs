@@ -4,8 +4,10 @@
 //! them. The same row may now give another ID, table or address, or fail the catalog's `where`. Its flow would then lose
 //! its position, or be removed.
 
+use tenure_document::flow::Document;
+
 use super::{CatalogSync, Survey};
-use crate::cluster_state::ClusterState;
+use crate::{cluster_state::ClusterState, store_entry::Flow};
 
 /// Number of flows that the error names.
 const MAX_NAMED_FLOWS: usize = 10;
@@ -17,7 +19,10 @@ impl Survey {
         if !self.may_be_misread || sync.is_list_confirmed {
             return None;
         }
-        let changed = self.changed.keys().filter(|id| state.owner_of(&state.flows[*id].value).is_some());
+        let is_changed =
+            |flow: &Flow, new: &Document| state.owner_of(flow).is_some() && !flow.document.is_written_like(new);
+        let changed =
+            self.changed.iter().filter(|(id, new)| is_changed(&state.flows[*id].value, new)).map(|(id, _)| id);
         let named = Vec::from_iter(self.missing.iter().chain(changed).take(MAX_NAMED_FLOWS).map(|id| id.as_str()));
         (!named.is_empty()).then(|| {
             format!(

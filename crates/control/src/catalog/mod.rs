@@ -13,6 +13,7 @@ mod baseline;
 mod carried;
 mod diff;
 mod effects;
+mod hosts;
 mod listing;
 mod misread;
 pub mod reconciler;
@@ -24,13 +25,14 @@ mod waves;
 
 pub use baseline::{ColumnValues, FlowOutput};
 pub use diff::{FieldChange, restored_fields};
+pub use hosts::{HostApprovals, HostLocations};
 pub use listing::Listing;
 pub use status::{CatalogStatus, HeldFlows, MissingRow, MissingRows, PendingWave, RemovalPlan};
 pub use survey::Survey;
 pub use waves::{Activity, may_run_old_document};
 
 pub use crate::store_entry::{
-    catalog::{Catalog, CatalogSync, ListDigest, NoVersion, Owner},
+    catalog::{Catalog, CatalogSync, ListDigest, MAX_APPROVED_HOSTS, NoVersion, Owner},
     changed_fields::ChangedFields,
     harm::{Harm, HarmedFlows},
     history::{CatalogAction, EarlierVersion, Stamp, Version},

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use tenure_document::{
     catalog::CatalogDocument,
     flow::spec::{HasSecrets, Secret},
+    host::{Host, Zone},
     id::{CatalogName, FlowId, Revision},
     moment::Rng,
     parse_error::ParseError,
@@ -182,9 +183,30 @@ pub struct CatalogSync {
     /// the differences.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_list_confirmed: bool,
+    /// Whether the flows of the catalog's first list exist. Until then, the hosts in the list count as approved.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_first_hosts: bool,
+    /// The latest patterns of `tenure catalog approve --host`, oldest first. Flows keep the approvals that they use.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub approved_hosts: Vec<(Host, Zone)>,
 }
 
+/// Maximum number of entries in [`CatalogSync::approved_hosts`].
+pub const MAX_APPROVED_HOSTS: usize = 1000;
+
 impl CatalogSync {
+    /// Approves these patterns, and requests a read that applies them. If there are too many, the oldest single hosts
+    /// are dropped first.
+    pub fn approve_hosts(&mut self, hosts: &[(Host, Zone)]) {
+        self.approved_hosts.retain(|(old, _)| hosts.iter().all(|(new, _)| new != old));
+        self.approved_hosts.extend_from_slice(hosts);
+        while self.approved_hosts.len() > MAX_APPROVED_HOSTS {
+            let oldest = self.approved_hosts.iter().position(|(host, _)| !host.is_domain());
+            self.approved_hosts.remove(oldest.unwrap_or(0));
+        }
+        self.reads_requested += 1;
+    }
+
     /// Returns whether the catalog's next change of `flow` carries the flow's position over.
     pub fn keeps_position(&self, flow: &FlowId) -> bool {
         self.keeps_positions || self.keeps_positions_of.contains(flow)

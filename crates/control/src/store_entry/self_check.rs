@@ -163,7 +163,7 @@ impl Needs {
         };
         // A parameter at the start of the URL may also supply the path.
         let of_url = || Some(server_part(&fill(server_part(source.url()?), param)).to_owned());
-        let server = source.settings()?.address().or_else(of_url)?;
+        let server = source.settings()?.addresses().into_iter().next().or_else(of_url)?;
         let proxy = source.proxy().and_then(|proxy| serde_json::to_string(proxy).ok()).unwrap_or_default();
         Some(Needs(Rng::from_seed(2).fork(&server).fork(&proxy).next_u64()))
     }

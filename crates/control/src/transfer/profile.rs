@@ -212,6 +212,7 @@ impl Profile {
             supervision,
             continuity: None,
             backfill: None,
+            row_hosts: Box::default(),
         };
         if pulls && flow.codec.position().is_some_and(|position| position.session().is_some()) {
             return Err(InvalidTransfer(

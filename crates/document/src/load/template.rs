@@ -8,6 +8,7 @@ mod array;
 mod expansion;
 mod filter;
 mod flow;
+mod hosts;
 mod items;
 mod list_check;
 mod place;
@@ -174,7 +175,8 @@ impl Template {
             return Ok(None);
         }
         let template = self.choose(row)?;
-        let document = template.document(Some(row)).map_err(|problem| problem.to_string())?;
+        let mut document = template.document(Some(row)).map_err(|problem| problem.to_string())?;
+        document.row_hosts = template.hosts.in_document(&document);
         let all = |problems: Vec<SpecProblem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
         let Some(split) = &self.split else { return Ok(Some(checked(document).map_err(all)?.into_document())) };
         template.check_filled_list(&split.param, &document)?;

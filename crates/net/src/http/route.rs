@@ -4,7 +4,10 @@ use std::{fmt, io, net::IpAddr, time::Duration};
 
 use bytes::Bytes;
 use hyper::body::Body;
-use tenure_document::flow::{Reason, reason::Code};
+use tenure_document::{
+    flow::{Reason, reason::Code},
+    host::Host,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -13,7 +16,7 @@ use tokio::{
 
 use super::{connection::Connection, destination::Destination, request_body::BoxError};
 use crate::{
-    dial::dial_where,
+    dial::dial,
     names,
     proxy::Proxy,
     reach::Reach,
@@ -83,7 +86,7 @@ impl Route {
         }
     }
 
-    /// Opens a TCP connection to `host:port` for a WebSocket, which no proxy forwards. Also returns the server's IP
+    /// Opens a TCP connection to `host:port` for a protocol that no proxy forwards. Also returns the server's IP
     /// address, if it is known.
     pub async fn open_socket(&self, address: &str, is_encrypted: bool) -> Result<(TcpStream, Option<IpAddr>), Reason> {
         self.dial(&Destination { address: address.to_owned(), is_encrypted }, false).await
@@ -108,14 +111,14 @@ impl Route {
     /// Opens a TCP connection if the destination is allowed. Also returns the server's IP address, if it is known.
     async fn dial(&self, to: &Destination, is_forwarded: bool) -> Result<(TcpStream, Option<IpAddr>), Reason> {
         let Some(proxy) = self.proxy_for(to).await else {
-            let stream = dial_where(&to.address, |ip| self.reach.allows(ip, to.is_encrypted)).await?;
+            let stream = dial(&to.address, &self.reach, to.is_encrypted).await?;
             let server = stream.peer_addr().map_err(|error| self.failed(Code::SourceClosed, to, &error))?.ip();
             return Ok((stream, Some(server)));
         };
-        if !self.reach.allows_through_proxy(to.host(), to.is_encrypted) {
+        if !self.reach.allows_unresolved(&Host::new(&to.address), to.is_encrypted) {
             let detail = format!(
-                "cannot connect to {} through {proxy}: the address may be outside the allowed networks; with `reach`, or \
-                 after a redirect to another server, it must be a public https address",
+                "cannot connect to {} through {proxy}: the address may be outside the allowed networks; with `reach`, after \
+                 a redirect to another server, or for a row's host that is not approved, it must be public and use TLS",
                 to.address
             );
             return Err(Reason::new(Code::SourceUnreachable, detail));

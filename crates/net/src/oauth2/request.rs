@@ -28,7 +28,6 @@ use super::{
 use crate::{
     error_response::HttpErrorResponse,
     http::{HttpClient, RequestBody, Route, shown},
-    reach::Reach,
     tls::Files,
 };
 
@@ -120,17 +119,13 @@ impl TokenRequest {
     pub fn new(credentials: ClientCredentials, route: Route, timeout: Duration) -> TokenRequest {
         let ClientCredentials { url, client_id, client_secret, scope, audience, client_auth, key_id } = &credentials;
         let Route { reach, files: Files { ca, certificate, key }, proxy, is_bulk: _ } = &route;
-        let networks: Option<Vec<String>> = match reach {
-            Reach::Anywhere => None,
-            Reach::PublicAnd(networks) => Some(networks.iter().map(ToString::to_string).collect()),
-        };
         let proxy = proxy
             .as_ref()
             .map(|proxy| (proxy.url.protocol as u8, proxy.is_for_external_only, &proxy.url.address, &proxy.url.login));
         // The route is part of the key, so that a caller gets neither the tokens nor the errors of an endpoint that it
         // reaches differently, or may not reach at all.
         let client = json!([client_id, client_secret, client_auth, key_id]);
-        let identity = json!([url, client, scope, audience, networks, ca, certificate, key, proxy]);
+        let identity = json!([url, client, scope, audience, format!("{reach:?}"), ca, certificate, key, proxy]);
         let key = key_of(identity.to_string().as_bytes());
         TokenRequest { credentials, route, timeout, has_detailed_errors: false, refresh_token: None, key }
     }

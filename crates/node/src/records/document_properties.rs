@@ -257,7 +257,7 @@ prop_compose! {
         (supervision, continuity) in (a_supervision(), option::weighted(0.2, a_continuity())),
     ) -> Document {
         let placement = Placement { weight, require, spread };
-        Document { id: tenure_document::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, supervision, continuity, backfill: None }
+        Document { id: tenure_document::id::FlowId::new(&id).unwrap(), labels, params, source, codec, sink, placement, supervision, continuity, backfill: None, row_hosts: Box::default() }
     }
 }
 

@@ -132,7 +132,7 @@ pub(super) fn portable_sync(mut sync: CatalogSync) -> CatalogSync {
 pub(super) fn flow_difference(a: &Flow, b: &Flow) -> Option<&'static str> {
     let transfer = |flow: &Flow| flow.transfer.as_ref().map(|it| (it.id.clone(), it.digest.clone()));
     let differences = [
-        (a.document != b.document, "document"),
+        (!a.document.is_written_like(&b.document), "document"),
         ((a.desired, a.completed, a.forget) != (b.desired, b.completed, b.forget), "desired state"),
         (a.owner != b.owner, "catalog"),
         (transfer(a) != transfer(b), "transfer"),

@@ -3,6 +3,7 @@
 mod backup;
 mod catalogs;
 mod control_planes;
+mod hosts;
 mod prune;
 mod transfers;
 

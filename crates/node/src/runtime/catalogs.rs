@@ -82,7 +82,7 @@ async fn read(server: &ServerBackend, reader: ListReaderId, catalog: Arc<Catalog
         let (keyring, mut opened) = (keyring.map_err(|error| error.to_string())?, document.clone());
         keyring.open(&mut opened);
         server.check_nodes_can_read(&opened).map_err(|error| error.to_string())?;
-        server.lister.list(opened, &keyring).await
+        server.list(opened, &keyring).await
     };
     Input::Read(reader, listed.await)
 }

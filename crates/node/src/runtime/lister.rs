@@ -15,7 +15,7 @@ use tenure_control::{
 use tenure_document::{
     catalog::{CatalogDocument, ListError, ListSplit, RowFormat},
     flow::{
-        Document, Spec,
+        Document,
         spec::{HasSecrets, Param, Secret},
     },
     list::{MAX_LIST_ROWS, RowList},
@@ -106,7 +106,7 @@ pub(super) fn flows_of_row(
     mut catalog: CatalogDocument,
     row: &RawValue,
     keyring: &Keyring,
-) -> Result<Vec<Spec>, String> {
+) -> Result<Vec<Document>, String> {
     let (template, mut flows) = (opened_template(&mut catalog, keyring)?, Vec::new());
     for flow in template.fill(1, row) {
         let parts = flow.and_then(|flow| match &catalog.split {
@@ -121,7 +121,7 @@ pub(super) fn flows_of_row(
     if flows.is_empty() {
         return Err("the row makes no flow; check the catalog's `where` and `each`".to_owned());
     }
-    flows.into_iter().map(|flow| flow.check().map_err(|problems| problems[0].to_string())).collect()
+    Ok(flows)
 }
 
 /// The work done so far on one read of a list.

@@ -15,6 +15,7 @@ use std::{
 
 use rustix::net::sockopt;
 use tenure_document::flow::{Reason, reason::Code};
+use tenure_net::reach::Reach;
 use tenure_net::{attempts::first_success, certificate};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -92,6 +93,7 @@ struct Login {
     ssl_modes: &'static [SslMode],
     wanted: ServerKind,
     connect_timeout: Duration,
+    reach: Reach,
 }
 
 /// A host, and the password to send to it in place of the connection string's.
@@ -162,6 +164,7 @@ impl Address {
             ssl_modes: self.tls.ssl_modes(),
             wanted: self.wanted,
             connect_timeout: self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT),
+            reach: self.reach.clone(),
         })
     }
 
@@ -212,7 +215,10 @@ impl Login {
 
     async fn at(&self, target: Target<'_>, accepted: &AtomicBool) -> Result<LoggedIn, HostError> {
         let host = target.host;
-        let addresses: Vec<SocketAddr> = match &host.at {
+        let (name, addresses): (_, Vec<SocketAddr>) = match &host.at {
+            HostKind::Socket(_) if !self.reach.is_unlimited() => {
+                return Err(HostError::new("a row cannot choose a socket"));
+            }
             HostKind::Socket(directory) => {
                 let socket = directory.join(format!(".s.PGSQL.{}", host.port));
                 let stream = UnixStream::connect(socket).await.map_err(HostError::new)?;
@@ -228,9 +234,14 @@ impl Login {
                 )
                 .await;
             }
-            HostKind::Ip(ip) => vec![(*ip, host.port).into()],
-            HostKind::Named => lookup_host((host.name.as_str(), host.port)).await.map_err(HostError::new)?.collect(),
+            HostKind::Ip(ip) => (ip.to_string(), vec![(*ip, host.port).into()]),
+            HostKind::Named => (
+                host.name.clone(),
+                lookup_host((host.name.as_str(), host.port)).await.map_err(HostError::new)?.collect(),
+            ),
         };
+        let named = tenure_document::host::Host::at(&name, host.port);
+        let addresses = self.reach.select(&named, addresses, false).map_err(HostError::new)?;
         let attempt_delay = self.attempt_delay(addresses.len());
         let attempts = addresses.into_iter().map(|address| async move {
             check_server_kind(self.at_address(address, target, accepted).await?, self.wanted).await

@@ -18,6 +18,7 @@ use std::{
 };
 
 use tenure_document::flow::{Reason, reason::Code};
+use tenure_net::reach::Reach;
 use tokio_postgres::{
     Config,
     config::{ChannelBinding, SslNegotiation},
@@ -43,6 +44,7 @@ pub struct Address {
     tls: Arc<Tls>,
     /// The index of the host that last worked. It is tried first, so that all connections go to the same server.
     last_good_host: AtomicUsize,
+    reach: Reach,
 }
 
 /// One of the hosts in a connection string.
@@ -138,7 +140,14 @@ impl Address {
             connect_timeout,
             tls,
             last_good_host: AtomicUsize::new(0),
+            reach: Reach::anywhere(),
         })
+    }
+
+    /// Limits the addresses, for a connection string that a catalog's row may have chosen.
+    #[must_use]
+    pub fn within(self, reach: Reach) -> Address {
+        Address { reach, ..self }
     }
 
     /// Sets the per-host timeout, unless the connection string has a `connect_timeout`.

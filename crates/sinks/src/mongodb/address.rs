@@ -12,6 +12,7 @@ use tenure_document::flow::{
     reason::Code,
     spec::{HIDDEN, Secret},
 };
+use tenure_net::reach::Reach;
 use tenure_system::pem;
 
 use super::error::{ErrorClass, error_class, error_message};
@@ -52,11 +53,12 @@ impl MongoDbClient {
     /// # Errors
     /// Fails if the secret is missing on this machine, or is not a connection string that names a database.
     pub async fn inspecting(url: &Secret, application_name: &str) -> Result<MongoDbClient, Reason> {
-        MongoDbClient::new(&tenure_system::secret::resolve(url)?, application_name).await
+        MongoDbClient::new(&tenure_system::secret::resolve(url)?, &Reach::anywhere(), application_name).await
     }
 
-    pub(super) async fn new(url: &str, application_name: &str) -> Result<MongoDbClient, Reason> {
+    pub(super) async fn new(url: &str, reach: &Reach, application_name: &str) -> Result<MongoDbClient, Reason> {
         let mut options = parse_url(url).await?;
+        super::reach::check(url, &options, reach).await?;
         let name = options.default_database.clone();
         let name = name.ok_or_else(|| unusable(NO_DATABASE))?;
         let hosts: Vec<String> = options.hosts.iter().map(ToString::to_string).collect();

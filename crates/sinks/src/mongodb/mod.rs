@@ -11,6 +11,7 @@
 
 mod address;
 mod archive;
+mod reach;
 mod rejected;
 mod claims;
 mod collections;
@@ -39,6 +40,7 @@ use tenure_document::{
     },
     id::FlowId,
 };
+use tenure_net::reach::Reach;
 use tenure_pipeline::{
     committer_task::Group,
     sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
@@ -74,8 +76,8 @@ impl DatabaseKind for MongoDbSinks {
     }
 
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
-        let HubSettings { address: url, application_name, world, .. } = settings;
-        Ok(Arc::new(MongoDbHub::start(url, application_name, world)))
+        let HubSettings { address: url, reach, application_name, world, .. } = settings;
+        Ok(Arc::new(MongoDbHub::start(url, reach, application_name, world)))
     }
 
     fn check_value(&self, name: &str, column: &Column, cell: Cell<'_>, _: bool) -> Result<(), String> {
@@ -94,8 +96,8 @@ pub(crate) struct MongoDbHub {
 impl MongoDbHub {
     /// Creates the client that flows share and starts its background tasks. The tasks exit when the `MongoDbHub` is
     /// dropped. No connection is opened before the first claim.
-    fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
-        let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world)));
+    fn start(url: &str, reach: Reach, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
+        let shared = Arc::new(Shared::new(url, reach, application_name, Arc::clone(&world)));
         let (result_sender, results) = mpsc::unbounded_channel();
         let (to_writer, commands) = mpsc::unbounded_channel();
         tokio::spawn(writer::run(Arc::clone(&shared), commands, result_sender));

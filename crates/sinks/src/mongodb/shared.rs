@@ -12,6 +12,7 @@ use mongodb::{
 };
 use parking_lot::Mutex;
 use tenure_document::flow::{Reason, reason::Code};
+use tenure_net::reach::Reach;
 use tenure_pipeline::world::World;
 use tokio::sync::OnceCell;
 
@@ -37,6 +38,7 @@ const STANDALONE: &str = "a standalone server does not support transactions. A r
 
 pub(super) struct Shared {
     url: Box<str>,
+    reach: Reach,
     application_name: Box<str>,
     pub(super) world: Arc<dyn World>,
     pub(super) rejected: RejectedHistory,
@@ -59,10 +61,11 @@ pub(super) struct Connected {
 }
 
 impl Shared {
-    pub(super) fn new(url: &str, application_name: &str, world: Arc<dyn World>) -> Shared {
+    pub(super) fn new(url: &str, reach: Reach, application_name: &str, world: Arc<dyn World>) -> Shared {
         let (url, application_name) = (url.into(), application_name.into());
         Shared {
             url,
+            reach,
             application_name,
             world,
             rejected: RejectedHistory::default(),
@@ -85,7 +88,7 @@ impl Shared {
     }
 
     async fn connect(&self) -> Result<Connected, Reason> {
-        let client = MongoDbClient::new(&self.url, &self.application_name).await?;
+        let client = MongoDbClient::new(&self.url, &self.reach, &self.application_name).await?;
         // `isMaster` is older than `hello`, so every MongoDB-compatible server supports it.
         let server =
             client.database.run_command(doc! { "isMaster": 1 }).await.map_err(|error| client.error_reason(&error))?;

@@ -4,7 +4,9 @@ use std::{fmt, time::Duration};
 
 use mysql_async::{ClientIdentity, OptsBuilder, SslOpts};
 use rustls::{RootCertStore, pki_types::CertificateDer};
+use tenure_document::host::Host;
 use tenure_document::percent::decoded;
+use tenure_net::reach::{AddressError, Reach};
 use tenure_system::pem;
 use url::Url;
 
@@ -26,6 +28,7 @@ pub(super) struct Address {
     database: String,
     login: OptsBuilder,
     pub(super) tls: Tls,
+    reach: Reach,
 }
 
 #[derive(Clone, Default)]
@@ -71,13 +74,20 @@ impl Address {
             .prefer_socket(false)
             .tcp_keepalive(Some(KEEPALIVE_INTERVAL))
             .connect_attribute("program_name", application_name);
-        Ok(Address { hosts, database: decoded(database), login, tls: Tls::parse(options)? })
+        Ok(Address { hosts, database: decoded(database), login, tls: Tls::parse(options)?, reach: Reach::anywhere() })
+    }
+
+    /// Limits the addresses, for a connection string that a catalog's row may have chosen.
+    pub(super) fn within(self, reach: Reach) -> Address {
+        Address { reach, ..self }
     }
 
     /// Returns the driver's options for the host with this index, without TLS.
-    pub(super) fn options(&self, host: usize) -> OptsBuilder {
+    pub(super) async fn options(&self, host: usize) -> Result<OptsBuilder, AddressError> {
         let (name, port) = &self.hosts[host];
-        self.login.clone().ip_or_hostname(name).tcp_port(*port)
+        let found = self.reach.addresses(&Host::at(name, *port).to_string(), false).await?;
+        let found = Vec::from_iter(found.iter().map(|address| address.ip()));
+        Ok(self.login.clone().ip_or_hostname(name).tcp_port(*port).resolved_ips(Some(found)))
     }
 }
 
@@ -180,11 +190,11 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_connection_string_may_list_several_hosts() {
+    #[tokio::test]
+    async fn a_connection_string_may_list_several_hosts() {
         let address = Address::parse("MariaDB://me:p%2Fw@d@a,[::1]:3307/crm?ssl-ca=/ca.pem", "").unwrap();
         assert_eq!((&*address.to_string(), address.tls.mode), ("mysql a:3306,::1:3307/crm", TlsMode::VerifyIdentity));
-        assert_eq!(Opts::from(address.options(1)).pass(), Some("p/w@d"));
+        assert_eq!(Opts::from(address.options(1).await.unwrap()).pass(), Some("p/w@d"));
     }
 
     #[test]

@@ -81,9 +81,9 @@ impl DatabaseKind for MySqlSinks {
     }
 
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
-        let HubSettings { address: url, application_name, budgets, world, .. } = settings;
+        let HubSettings { address: url, reach, application_name, budgets, world, .. } = settings;
         let address = Address::parse(url, application_name).map_err(|why| Reason::new(Code::SinkRefuses, why))?;
-        let pool = Pool::new(address, budgets, Arc::clone(&world));
+        let pool = Pool::new(address.within(reach), budgets, Arc::clone(&world));
         let (result_sender, results) = mpsc::unbounded_channel();
         let start_writer = |_| -> ToWriter<Load> {
             let (to_writer, commands) = mpsc::unbounded_channel();

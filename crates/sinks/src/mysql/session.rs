@@ -128,7 +128,8 @@ impl Session {
     }
 
     async fn log_in(address: &Address, host: usize) -> Result<Session, SqlError> {
-        let (tls, options) = (address.tls.clone(), address.options(host));
+        let options = address.options(host).await.map_err(|error| SqlError::unavailable(error.to_string()))?;
+        let tls = address.tls.clone();
         let tls =
             spawn_blocking(move || tls.options()).await.map_err(|error| SqlError::unavailable(error.to_string()))?;
         let connection = match Conn::new(options.clone().ssl_opts(tls.map_err(SqlError::refused)?)).await {

@@ -133,8 +133,8 @@ impl DatabaseKind for PostgresSinks {
     }
 
     fn start(&self, settings: HubSettings<'_>) -> Result<Arc<dyn DatabaseHub>, Reason> {
-        let HubSettings { address: url, application_name, budgets, world, .. } = settings;
-        let shared = Arc::new(Shared::new(url, application_name, budgets, Arc::clone(&world))?);
+        let HubSettings { address: url, reach, application_name, budgets, world, .. } = settings;
+        let shared = Arc::new(Shared::new(url, reach, application_name, budgets, Arc::clone(&world))?);
         let (result_sender, results) = mpsc::unbounded_channel();
         let writer = |number| -> ToWriter<Encoded> {
             let (to_writer, commands) = mpsc::unbounded_channel();

@@ -16,6 +16,7 @@ use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
+use tenure_net::reach::Reach;
 use tenure_pipeline::{sink::FenceState, world::World};
 use tenure_postgres::address::{Address, LoginError};
 use tokio_postgres::{Row, types::Type};
@@ -113,11 +114,12 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(
         url: &str,
+        reach: Reach,
         application_name: &str,
         budgets: &Budgets,
         world: Arc<dyn World>,
     ) -> Result<Shared, Reason> {
-        let address = Address::parse(url)?;
+        let address = Address::parse(url)?.within(reach);
         let account = budgets.account(address.host_names(), Arc::clone(&world));
         Ok(Shared {
             address,

@@ -8,6 +8,7 @@ use kafka_protocol::{
     protocol::{Encodable, StrBytes},
 };
 use tenure_document::flow::{Reason, reason::Code, spec::KafkaSource};
+use tenure_net::reach::Reach;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{MAX_BATCH_FACTOR, credentials::CredentialSource, login::log_in, requests::Request, responses};
@@ -39,9 +40,9 @@ struct LoginRenewal {
 }
 
 impl KafkaConnection {
-    pub(super) async fn open(opening: &BrokerOpening, address: &str) -> Result<KafkaConnection, Reason> {
+    pub(super) async fn open(opening: &BrokerOpening, address: &str, reach: &Reach) -> Result<KafkaConnection, Reason> {
         let source: &KafkaSource = opening.settings();
-        let mut socket = BrokerSocket::connect(address).await?;
+        let mut socket = BrokerSocket::connect(address, reach).await?;
         if source.tls {
             socket = socket.encrypt(opening, [&source.tls_ca, &source.tls_cert, &source.tls_key]).await?;
         }
@@ -68,6 +69,10 @@ impl KafkaConnection {
         let allowed_at = Instant::now() + MIN_RENEWAL_INTERVAL;
         self.renewal = delay.map(|delay| Box::new(LoginRenewal { source, due_at: started + delay, allowed_at }));
         Ok(())
+    }
+
+    pub(super) fn peer(&self) -> std::net::SocketAddr {
+        self.socket.peer
     }
 
     pub(super) fn address(&self) -> &str {

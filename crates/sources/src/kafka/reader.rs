@@ -30,7 +30,7 @@ use super::{
     leader::{LeaderUpdate, LogEnd, PartitionLeader, TopicChange},
     records::KafkaRecord,
     schema_ids::SchemaIds,
-    topic::{DiscoveredTopic, TopicQuery, discover},
+    topic::{AdvertisedBroker, DiscoveredTopic, TopicQuery, discover},
 };
 use crate::{
     broker::{BrokerOpening, failed},
@@ -73,7 +73,7 @@ pub(super) struct KafkaReader {
     state: ReaderState,
     topic: TopicState,
     /// The addresses that the cluster has advertised.
-    brokers: Vec<String>,
+    brokers: Vec<AdvertisedBroker>,
     /// The leaders whose connection has failed since their last successful fetch.
     failed_leaders: BTreeSet<String>,
     /// Ends when one of the unavailable partitions can be read again.

@@ -6,6 +6,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::future::join_all;
 use kafka_protocol::messages::metadata_response::{MetadataResponseBroker, MetadataResponseTopic};
 use tenure_document::flow::{Reason, broker_position::kafka::TopicPosition, reason::Code, spec::KafkaSource};
+use tenure_net::reach::Reach;
 use tokio::time::timeout;
 
 use super::{
@@ -21,12 +22,15 @@ use crate::{
 /// Maximum number of brokers that one flow connects to.
 const MAX_LEADERS: usize = 64;
 
+/// The address of a broker that the cluster has named, and what that address may resolve to.
+pub(super) type AdvertisedBroker = (String, Reach);
+
 #[derive(Default)]
 pub(super) struct TopicQuery {
     /// The position that the topic's state can show a truncation for.
     pub(super) position: Option<TopicPosition>,
     /// The addresses to try besides the flow's `brokers`.
-    pub(super) brokers: Vec<String>,
+    pub(super) brokers: Vec<AdvertisedBroker>,
     /// The partitions to connect to, if not all of the flow's.
     pub(super) only: Option<BTreeSet<i32>>,
 }
@@ -36,23 +40,26 @@ pub(super) struct DiscoveredTopic {
     /// Never empty.
     pub(super) leaders: Vec<PartitionLeader>,
     /// The addresses that the cluster advertises.
-    pub(super) brokers: Vec<String>,
+    pub(super) brokers: Vec<AdvertisedBroker>,
 }
 
 /// Connects to each available leader of the flow's partitions. Fails if there is none.
 pub(super) async fn discover(opening: &BrokerOpening, query: &TopicQuery) -> Result<DiscoveredTopic, Reason> {
     let source: &KafkaSource = opening.settings();
-    let mut servers = source.servers();
-    servers.extend(Vec::from_iter(query.brokers.iter().filter(|it| !servers.contains(it)).cloned()));
-    let attempts = servers.into_iter().map(|address| async move {
-        let mut connection = KafkaConnection::open(opening, &address).await?;
+    let named = source.servers();
+    let servers = named.iter().map(|address| (address, None));
+    let advertised = query.brokers.iter().filter(|(address, _)| !named.contains(address));
+    let servers = Vec::from_iter(servers.chain(advertised.map(|(address, reach)| (address, Some(reach)))));
+    let attempts = servers.into_iter().map(|(address, cluster): (&String, Option<&Reach>)| async move {
+        let mut connection = KafkaConnection::open(opening, address, cluster.unwrap_or(&opening.reach)).await?;
+        let cluster = cluster.cloned().unwrap_or_else(|| opening.reach.of_cluster(connection.peer()));
         let described = describe(&mut connection, &source.topic).await.map_err(|reason| match reason.code {
             Code::SourceClosed if source.sasl.is_none() => may_need("`sasl`", reason),
             _ => reason,
         })?;
-        Ok::<_, Reason>((Some(connection), described))
+        Ok::<_, Reason>((Some(connection), cluster, described))
     });
-    let (mut bootstrap, (brokers, topic)) = first_server(attempts).await?;
+    let (mut bootstrap, cluster, (brokers, topic)) = first_server(Vec::from_iter(attempts).into_iter()).await?;
     let shape = TopicShape::of(&source.topic, &topic);
     let id = shape.id.map(|id| URL_SAFE_NO_PAD.encode(id));
     let mut state = TopicState { id, offsets: BTreeMap::new(), epochs: BTreeMap::new(), unavailable: BTreeMap::new() };
@@ -64,12 +71,13 @@ pub(super) async fn discover(opening: &BrokerOpening, query: &TopicQuery) -> Res
     let limit = if is_resuming && groups.len() > 1 { opening.timeout / 2 } else { opening.timeout };
     let connecting = groups.into_iter().map(|(address, partitions)| {
         let (existing, shape) = (bootstrap.take_if(|it| it.address() == address), shape.clone());
+        let reach = if named.contains(&address) { &opening.reach } else { &cluster };
         async move {
             let numbers = Vec::from_iter(partitions.iter().map(|it| it.number));
             let asking = async {
                 let connection = match existing {
                     Some(connection) => connection,
-                    None => open_leader(opening, &address).await?,
+                    None => open_leader(opening, &address, reach).await?,
                 };
                 let mut leader = PartitionLeader { connection, topic: shape, partitions, throttle: Default::default() };
                 let (starts, ends) = (leader.offsets(LogEnd::Start).await?, leader.offsets(LogEnd::Committed).await?);
@@ -95,11 +103,15 @@ pub(super) async fn discover(opening: &BrokerOpening, query: &TopicQuery) -> Res
     if leaders.is_empty() {
         return Err(state.unavailable.into_values().next().unwrap_or_else(|| failed("the topic has lost partitions")));
     }
-    Ok(DiscoveredTopic { state, leaders, brokers: brokers.iter().take(MAX_LEADERS).map(address_of).collect() })
+    Ok(DiscoveredTopic {
+        state,
+        leaders,
+        brokers: brokers.iter().take(MAX_LEADERS).map(|it| (address_of(it), cluster.clone())).collect(),
+    })
 }
 
-async fn open_leader(opening: &BrokerOpening, address: &str) -> Result<KafkaConnection, Reason> {
-    KafkaConnection::open(opening, address).await.map_err(|Reason { code, detail, .. }| {
+async fn open_leader(opening: &BrokerOpening, address: &str, reach: &Reach) -> Result<KafkaConnection, Reason> {
+    KafkaConnection::open(opening, address, reach).await.map_err(|Reason { code, detail, .. }| {
         Reason::new(code, format!("{detail}; the cluster advertises this address for a partition's leader"))
     })
 }

@@ -88,7 +88,7 @@ impl MqttConnection {
     ) -> Result<(Self, bool), Reason> {
         let source: &MqttSource = opening.settings();
         let server = source.server().map_err(|error| failed(error.0))?;
-        let mut socket = BrokerSocket::connect(&server.address).await?;
+        let mut socket = BrokerSocket::connect(&server.address, &opening.reach).await?;
         if server.is_tls {
             let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];
             socket = socket.encrypt(opening, files).await?;

@@ -66,7 +66,7 @@ impl NatsConnection {
         let source: &NatsSource = opening.settings();
         let (address, decoder) = (&server.address, NatsDecoder::new(opening.max_message_bytes()));
         let inbox = format!("{}.{}", source.inbox_prefix.as_deref().unwrap_or(DEFAULT_INBOX_PREFIX), random_name()?);
-        let socket = BrokerSocket::connect(address).await?;
+        let socket = BrokerSocket::connect(address, &opening.reach).await?;
         let mut connection = NatsConnection { socket, decoder, inbox, has_named_consumers: false };
         let greeting = poll_fn(|cx| connection.poll_frame(cx)).await.inspect_err(|_| opening.call.was_closed())?;
         let NatsFrame::Info(greeting) = greeting else {

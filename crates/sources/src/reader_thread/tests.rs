@@ -190,7 +190,8 @@ async fn a_connection_moves_to_the_thread_only_after_its_hello() {
         stream.write_all(b"{\"ok\": true}\n").await.unwrap();
         stream
     };
-    let opening = tcp::open(settings, None, script, Trust::default(), call, thread.watch(&flow)).await.unwrap();
+    let route = tcp::route(settings, tenure_net::reach::Reach::anywhere(), None);
+    let opening = tcp::open(settings, route, script, Trust::default(), call, thread.watch(&flow)).await.unwrap();
     let (source, _stream) = tokio::join!(opening, upstream);
     assert!(source.unwrap().may_delay_reads());
     assert!(matches!(thread.runtime.get(), Some(Some(_))));

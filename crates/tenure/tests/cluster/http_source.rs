@@ -115,7 +115,8 @@ async fn configured_headers_and_credentials_follow_a_redirect_only_to_the_same_o
         let to = if request.starts_with("GET /v1/old") { "new" } else { &elsewhere };
         (format!("307 Temporary Redirect\r\nLocation: {to}"), Vec::new())
     });
-    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let mut bed = Bed::without_nodes(&["--reach", "127.0.0.1"], &FeedPlan::new(1));
+    bed.add("all").await;
     let url = origin(&own).replace("//", "//me:p%40@") + "/v1/old";
     let http = json!({ "url": url, "events": true, "headers": { "X-Key": { "value": "MARKER" } } });
     let applied = bed.api().put(&flow("moved", http, json!({ "position": "/id" }), "/data")).await.unwrap();

@@ -48,7 +48,7 @@ async fn use_half_of_the_limit() {
             client.send("HTTP/1.1 204 No Content\r\n\r\n");
         }
     });
-    let pool = HttpClient::default().pool(Route::direct(Reach::Anywhere, None));
+    let pool = HttpClient::default().pool(Route::direct(Reach::anywhere(), None));
     let get = async || {
         let request = Request::get(upstream.url("http")).body(RequestBody::default()).unwrap();
         pool.send(request, None).await.unwrap();

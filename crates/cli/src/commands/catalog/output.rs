@@ -54,6 +54,7 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
     facts.extend(
         line.error.iter().map(|why| ("error", format!("{}\nexisting flows are left unchanged", printable(why)))),
     );
+    facts.extend((!view.approved_hosts.is_empty()).then(|| ("approved hosts", hosts(&view.approved_hosts))));
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(view.harmed_flows.iter().map(|harmed| {
         let flows = format!("not recovered since this version changed them: {}", abbreviated(&harmed.flows));
@@ -112,6 +113,10 @@ pub(super) fn rollout(rollout: &RolloutView) -> String {
         Some((changed, flows)) => format!("{state}, {changed} of {} changed", count(flows, "flow")),
         None => state.to_owned(),
     }
+}
+
+pub(super) fn hosts(all: &[String]) -> String {
+    printable(&abbreviated(all)).to_string()
 }
 
 pub(super) fn harm(HarmView { detail, example, reason, .. }: &HarmView) -> String {

@@ -5,7 +5,11 @@ use std::time::Duration;
 use tenure_control::{catalog::split::divide, cluster_state::ClusterState};
 use tenure_document::{
     catalog::{BadRow, CatalogDocument, ListError},
-    flow::{Document, Spec},
+    flow::{
+        Document, Spec,
+        spec::{CredentialUse, HostField, RowHost},
+    },
+    host::{Host, Zone},
     list::RowList,
     load::{LoadedDocuments, Template},
 };
@@ -24,8 +28,14 @@ const AWS_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LISTED_IDS: usize = 10;
 
 /// Returns the flow with the ID `wanted`. Without an ID, returns the only flow, or the first valid row of the only
-/// catalog. `commands` are the commands that a catalog may run to read its rows.
-pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands: ExecList) -> Result<Spec, Failure> {
+/// catalog. `commands` are the commands that a catalog may run to read its rows, and `trusted` are the hosts that
+/// may get its credentials.
+pub(super) async fn select(
+    all: LoadedDocuments,
+    wanted: Option<&str>,
+    commands: ExecList,
+    trusted: &[Host],
+) -> Result<Spec, Failure> {
     let mut ids: Vec<String> = all.flows.iter().map(|flow| flow.spec.id.to_string()).collect();
     if wanted.is_none() && all.flows.len() + all.catalogs.len() > 1 {
         ids.extend(all.catalogs.iter().map(|it| format!("a flow of the catalog {}", it.document.catalog)));
@@ -48,7 +58,9 @@ pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands:
                     if wanted.is_none() {
                         note(&format!("trying {}, the catalog's first valid row; choose another with --id", flow.id));
                     }
-                    return flow.check().map_err(|problems| Failure::failed(problems[0].to_string()));
+                    return approved(flow, trusted)?
+                        .check()
+                        .map_err(|problems| Failure::failed(problems[0].to_string()));
                 }
                 Ok(flow) => ids.push(flow.id.to_string()),
                 Err(BadRow { flow: Some(id), why, .. }) if wanted == Some(id.as_str()) => {
@@ -65,6 +77,24 @@ pub(super) async fn select(all: LoadedDocuments, wanted: Option<&str>, commands:
         }
         Some(_) | None => Failure::failed(format!("the catalog has no valid row that its `where` selects{bad_rows}")),
     })
+}
+
+/// Lets the row use private hosts, because only the user sees what they send. The sink is not opened.
+fn approved(mut flow: Document, trusted: &[Host]) -> Result<Document, Failure> {
+    for RowHost { field, host, credentials, approved, .. } in &mut flow.row_hosts {
+        let is_needed = credentials.is_some() && *field != HostField::Sink;
+        let is_named = trusted.iter().any(|it| !it.is_domain() && it.includes(host));
+        let is_in_domain = *credentials == Some(CredentialUse::Usual) && trusted.iter().any(|it| it.includes(host));
+        if is_needed && !is_named && !is_in_domain {
+            return Err(Failure::failed(format!(
+                "the row of {} has chosen the host {host}, which would receive credentials that are not the row's own; \
+                 if you trust it, name it with --host",
+                flow.id
+            )));
+        }
+        *approved = Some(if is_needed && !is_named { Zone::Public } else { Zone::Loopback });
+    }
+    Ok(flow)
 }
 
 /// Parses a catalog's templates, and reads its rows on this machine.

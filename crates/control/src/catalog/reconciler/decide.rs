@@ -35,6 +35,7 @@ impl Reader {
         let (state, mut sync) = (case.known.state, case.sync.clone());
         sync.is_list_confirmed = true;
         let mut put = self.creations(state);
+        sync.has_first_hosts |= put.is_empty() || put.len() == self.survey.new.len();
         if put.is_empty() {
             put = writable(state, self.released(case));
         }

@@ -172,6 +172,7 @@ impl Document {
             supervision: Default::default(),
             continuity: None,
             backfill: None,
+            row_hosts: self.row_hosts.clone(),
         };
         history.replace_columns(&settings.columns);
         // The second round removes what only a removed signature has used.

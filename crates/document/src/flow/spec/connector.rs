@@ -31,6 +31,8 @@ pub enum RowField {
     /// Ordinary text, or a number or a flag if the setting requires one. Holds a valid sample value, which is used to
     /// validate a template before there are any rows.
     Plain(&'static str),
+    /// Like `Plain`, for the address of a server. The row then needs the operator's approval for a private one.
+    Server(&'static str),
     /// The text of a secret that is written inline as `{ value: ... }`.
     Secret,
     /// A database's connection string that is written inline as `{ value: ... }`.

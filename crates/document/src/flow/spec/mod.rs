@@ -16,6 +16,7 @@ mod pool;
 mod problems;
 mod record_rate;
 mod renewable_token;
+mod row_host;
 mod s3_object;
 mod secret;
 mod sink;
@@ -42,6 +43,8 @@ pub use param_time::{TimeOrigin, TimeParam};
 pub use pool::DocumentPool;
 pub use record_rate::RecordRate;
 pub use renewable_token::{ACCESS_TOKEN_HEADER, REFRESH_TOKEN_PARAM, REFRESH_URL_PARAM};
+pub(crate) use row_host::ConnectionKind;
+pub use row_host::{CredentialUse, HostField, RowHost, database_hosts};
 pub use s3_object::{S3Keys, S3Read, S3Write, is_s3_object_name, is_s3_region};
 use schemars::JsonSchema;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
@@ -122,6 +125,10 @@ pub struct Document {
     /// An HTTP endpoint with the feed's history, from which the flow fills its gaps. Default: gaps are only recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backfill: Option<Box<BackfillSettings>>,
+    /// The servers that a catalog's row has chosen. Users cannot write this field, and the store keeps it beside the
+    /// document.
+    #[serde(skip)]
+    pub row_hosts: Box<[RowHost]>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -226,6 +233,7 @@ impl Document {
         !self.same_pipeline(new)
             || (freshness, reconnect) != (new.supervision.freshness, new.supervision.reconnect)
             || max_rate != new.supervision.max_rate
+            || self.changes_approval(new)
             || stops_on_lease_loss(self) != stops_on_lease_loss(new)
     }
 
@@ -233,8 +241,19 @@ impl Document {
     /// holds for the other.
     pub fn same_pipeline(&self, other: &Document) -> bool {
         // Destructure every field, so that a new field does not compile until it is handled here.
-        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision, continuity, backfill } =
-            self;
+        let Document {
+            id,
+            labels: _,
+            params,
+            source,
+            codec,
+            sink,
+            placement: _,
+            supervision,
+            continuity,
+            backfill,
+            row_hosts: _,
+        } = self;
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
             && supervision.lag == other.supervision.lag
             && (continuity, backfill) == (&other.continuity, &other.backfill)

@@ -24,7 +24,9 @@ impl DocumentPool {
     /// Makes `document` use the memory of an identical document, or else of identical columns, if there is any.
     pub fn share(&mut self, document: &mut Shared<Document>) {
         // Compare JSON texts, because `==` ignores the order of columns, and the key that a secret is sealed with.
-        let is_identical = |known: &Shared<Document>| json(known).is_some_and(|known| Some(known) == json(document));
+        let is_identical = |known: &Shared<Document>| {
+            known.row_hosts == document.row_hosts && json(known).is_some_and(|known| Some(known) == json(document))
+        };
         if let Some(known) = self.documents.get(&document.id).filter(is_identical) {
             *document = known;
             return;

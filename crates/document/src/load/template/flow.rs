@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{
+    hosts::HostUses,
     place::{self, FieldKind},
     row::{Row, is_within},
     slot::{self, Slot},
@@ -31,6 +32,7 @@ pub(super) struct FlowTemplate {
     pub(super) parts: Vec<Part>,
     /// The conditions that a row must meet to use this template.
     pub(super) only: BTreeMap<String, Values>,
+    pub(super) hosts: HostUses,
     /// The index of the entry in `templates` that completes this template, and the fields that the entry sets.
     entry: Option<(usize, Vec<String>)>,
 }
@@ -59,9 +61,11 @@ impl FlowTemplate {
             let mut template = FlowTemplate {
                 parts: Vec::new(),
                 only: choice.map(|choice| choice.only.clone()).unwrap_or_default(),
+                hosts: HostUses::default(),
                 entry: choice.map(|choice| (index, choice.fields())),
             };
             template.add(flow, &[], &catalog.secrets, problems);
+            template.hosts = HostUses::of(&template);
             all.push(template);
         }
         all

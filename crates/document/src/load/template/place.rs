@@ -28,7 +28,7 @@ impl FieldKind {
             (["id"], _) => Ok(FieldKind::Id),
             (["params", _], _) => Ok(FieldKind::Param),
             (["params", _, index], _) if index.parse::<usize>().is_ok() => Ok(FieldKind::Item),
-            (_, Some(RowField::Plain(_))) => Ok(FieldKind::Plain),
+            (_, Some(RowField::Plain(_) | RowField::Server(_))) => Ok(FieldKind::Plain),
             (_, Some(RowField::Secret)) => Ok(FieldKind::Secret),
             (_, Some(RowField::Connection)) => Ok(FieldKind::Connection),
             (_, Some(RowField::ThroughParam)) => {
@@ -81,7 +81,12 @@ fn row_field(path: &[&str]) -> Option<RowField> {
 
 /// Returns a valid sample value for the field at `path`, used to validate a template before there are any rows.
 pub(super) fn sample(path: &[&str]) -> &'static str {
-    if let Some(RowField::Plain(sample)) = row_field(path) { sample } else { "1" }
+    if let Some(RowField::Plain(sample) | RowField::Server(sample)) = row_field(path) { sample } else { "1" }
+}
+
+/// True if the field at this path, whose keys are joined with dots, is the address of a server.
+pub(super) fn is_server(path: &str) -> bool {
+    matches!(row_field(&Vec::from_iter(path.split('.'))), Some(RowField::Server(_)))
 }
 
 /// Checks a connection string that contains values from a catalog row. The string must name a host, so that it cannot

@@ -15,13 +15,14 @@ use tenure_document::{
         Spec,
         spec::{HasSecrets, Secret},
     },
+    host::{Host, Zone},
     id::{CatalogName, FlowId, Revision},
     release::unread_catalog,
 };
 use tenure_store::Txn;
 use tenure_system::keyring::Keyring;
 
-use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret};
+use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret, hosts::first_hosts};
 use crate::{
     backend::{
         AppliedCatalog, ApplyEffect, BackendError, Caller, CatalogBackend, CatalogChange, CatalogOptions,
@@ -103,11 +104,8 @@ impl CatalogBackend for ServerBackend {
                 stamp: &Stamp::default(),
             };
             let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), update)?;
-            let listing = self
-                .lister
-                .list(document.clone(), &keyring)
-                .await
-                .map_err(|error| BackendError::Unreadable(error.0))?;
+            let listing =
+                self.list(document.clone(), &keyring).await.map_err(|error| BackendError::Unreadable(error.0))?;
             let snapshot = self.read_model.snapshot();
             let samples = listing.flows(snapshot.records()).take(MAX_PREVIEW_SAMPLES).map(|it| it.hidden()).collect();
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
@@ -121,6 +119,7 @@ impl CatalogBackend for ServerBackend {
             let needs_force =
                 |version| format!("this is version {version}, which was rolled back; applying it needs --force");
             survey.notices.extend(rolled_back.map(needs_force));
+            survey.notices.extend((effect == ApplyEffect::Created).then(|| first_hosts(&survey)).flatten());
             let mut positions = Vec::new();
             let uncarried =
                 uncarried_flows(state, &owner.catalog).filter(|id| keep && !survey.changed.contains_key(*id));
@@ -138,7 +137,13 @@ impl CatalogBackend for ServerBackend {
         Box::pin(async move {
             let stored = self.read_model.snapshot().records().catalogs.get(&name).map(|it| it.value.document.clone());
             let catalog = stored.ok_or_else(|| BackendError::NotFound { kind: "catalog", name: name.to_string() })?;
-            lister::flows_of_row(catalog, &row, &self.keys.for_comparing().await?).map_err(BackendError::Invalid)
+            let mut flows = lister::flows_of_row(catalog, &row, &self.keys.for_comparing().await?)
+                .map_err(BackendError::Invalid)?;
+            self.approve_trial(&name, &mut flows).await?;
+            flows
+                .into_iter()
+                .map(|flow| flow.check().map_err(|all| BackendError::Invalid(all[0].to_string())))
+                .collect()
         })
     }
 
@@ -149,7 +154,14 @@ impl CatalogBackend for ServerBackend {
         caller: Caller,
     ) -> BoxFuture<'_, Result<Revision, BackendError>> {
         let stamp = self.stamp(caller);
-        Box::pin(async move { Ok(self.write(|snapshot| Ok(((), changed(snapshot, &name, change, &stamp)?))).await?.1) })
+        Box::pin(async move {
+            let hosts = if let CatalogChange::ApproveHosts(patterns) = &change {
+                self.zones(patterns).await
+            } else {
+                Vec::new()
+            };
+            Ok(self.write(|snapshot| Ok(((), changed(snapshot, &name, &change, &hosts, &stamp)?))).await?.1)
+        })
     }
 
     fn roll_back_catalog(
@@ -322,10 +334,12 @@ fn uncarried_flows<'s>(state: &'s ClusterState, name: &'s CatalogName) -> impl I
     })
 }
 
+/// `hosts` are the patterns of [`CatalogChange::ApproveHosts`], after their lookup.
 fn changed(
     snapshot: &ClusterSnapshot,
     name: &CatalogName,
-    change: CatalogChange,
+    change: &CatalogChange,
+    hosts: &[(Host, Zone)],
     stamp: &Stamp,
 ) -> Result<Txn, BackendError> {
     let state = snapshot.records();
@@ -335,7 +349,7 @@ fn changed(
     let status = snapshot.catalog_status(name).map(|(status, _)| status);
     let stored = state.syncs.get(name);
     let mut sync = stored.map(|it| it.value.clone()).unwrap_or_default();
-    match change {
+    match *change {
         CatalogChange::Remove { with_flows: false } => return Ok(catalogs::put_sync(state, name, None)),
         CatalogChange::Remove { with_flows: true } => {
             let mut txn = catalogs::put_catalog(state, &Catalog { forget: true, ..Catalog::clone(&catalog.value) });
@@ -350,7 +364,8 @@ fn changed(
             return Err(BackendError::WrongState(format!("{name} is paused: {IMPORT_UNFINISHED}")));
         }
         CatalogChange::Read => sync.reads_requested += 1,
-        CatalogChange::Pause | CatalogChange::Resume if sync.is_paused == (change == CatalogChange::Pause) => (),
+        CatalogChange::ApproveHosts(_) => sync.approve_hosts(hosts),
+        CatalogChange::Pause | CatalogChange::Resume if sync.is_paused == (*change == CatalogChange::Pause) => (),
         CatalogChange::Pause => {
             sync.is_paused = true;
             sync.record(CatalogAction::Pause, stamp.clone());

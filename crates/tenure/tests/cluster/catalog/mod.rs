@@ -7,12 +7,13 @@ mod fleet;
 mod guarantees;
 mod history;
 mod holds;
+pub(crate) mod hosts;
 #[cfg(feature = "mongodb")]
 mod mongodb;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod on_call;
-mod one_node;
+pub(crate) mod one_node;
 mod prune;
 mod rollout_control;
 mod secrets;

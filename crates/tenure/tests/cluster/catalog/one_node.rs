@@ -32,7 +32,7 @@ pub(super) fn catalog(node: &Node, source: Value, customers: &[&str]) -> Value {
 
 /// Applies a document with the command line, and returns the command's output.
 #[track_caller]
-pub(super) fn apply(node: &Node, document: &Value, options: &str) -> String {
+pub(crate) fn apply(node: &Node, document: &Value, options: &str) -> String {
     node.write("document.json", document.to_string());
     prints(node, &format!("apply -f document.json {options}"), 0, &[])
 }
@@ -66,7 +66,7 @@ pub(super) fn history(node: &Node, fields: &[&str]) -> Value {
 }
 
 /// Waits until the API resource at `path` has these fields, and returns the complete resource.
-pub(super) async fn shows(node: &Node, path: &str, fields: Value) -> Value {
+pub(crate) async fn shows(node: &Node, path: &str, fields: Value) -> Value {
     let mut view = Value::Null;
     node.until(&format!("{path} has {fields}"), async || {
         let body = node.api.call(Method::GET, &format!("/v1/{path}"), None).await.unwrap_or_default();

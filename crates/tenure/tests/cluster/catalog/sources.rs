@@ -135,7 +135,7 @@ async fn the_http_client_does_not_connect_outside_the_allowed_networks() {
     let url = format!("http://localhost:{}/", serve(String::new(), None).await);
     let call = async |network: &str| {
         let request = axum::http::Request::get(&url).body(Default::default()).unwrap();
-        let route = Route::direct(Reach::PublicAnd(vec![network.parse().unwrap()]), None);
+        let route = Route::direct(Reach::public_and(&[network.to_owned()]), None);
         let response = HttpClient::default().pool(route).send(request, None).await;
         response.map(|response| response.status().as_u16()).map_err(|reason| reason.detail)
     };

@@ -10,7 +10,10 @@ use crate::support::{node::Node, person::MARKER};
 
 #[tokio::test]
 async fn a_row_is_tried_against_its_upstream_and_nothing_is_stored() {
-    let (node, feeds) = (Node::start().await, FeedServer::start(&FeedPlan::new(2)).expect("a feed server"));
+    let (node, feeds) = (
+        Node::start_with(&[], "reach = ['127.0.0.1']").await,
+        FeedServer::start(&FeedPlan::new(2)).expect("a feed server"),
+    );
     let mut catalog = catalog(&node, subscription(&feeds, "{position}\nAUTH {key}"), &[]);
     catalog["flow"]["source"]["tcp"]["address"] = json!("127.0.0.1:${port}");
     (catalog["flow"]["params"]["key"], catalog["secrets"]) = (json!("${key}"), json!(["key"]));
@@ -42,7 +45,8 @@ async fn the_flow_of_a_bad_row_is_not_found_and_the_error_names_the_cause() {
 
 #[tokio::test]
 async fn a_trial_sends_no_secret_that_a_flow_may_not_use() {
-    let node = Node::start_with(&[("OTHER_KEY", MARKER)], "[flow-access]\nenv = ['FEED_*']").await;
+    let node =
+        Node::start_with(&[("OTHER_KEY", MARKER)], "reach = ['127.0.0.1']\n[flow-access]\nenv = ['FEED_*']").await;
     let upstream = Upstream::start(|mut client| drop(client.line()));
     let mut catalog = catalog(&node, json!({ "tcp": { "address": "${address}", "hello": "{key}\n" } }), &[]);
     catalog["flow"]["params"]["key"] = json!({ "env": "OTHER_KEY" });

@@ -160,7 +160,7 @@ async fn a_running_catalog_can_be_changed_to_convert_its_flow_ids_to_lowercase()
 
 #[tokio::test]
 async fn a_failed_rollout_of_one_field_does_not_block_updates_to_other_fields() {
-    let (node, dead_port) = (Node::start().await, free_port());
+    let (node, dead_port) = (Node::start_with(&[], "reach = ['127.0.0.1']").await, free_port());
     let feed = Upstream::start(|mut client| {
         client.line();
         client.wait();

@@ -10,6 +10,7 @@ mod command_line;
     feature = "s3"
 ))]
 mod connectors;
+mod hosts;
 mod idle_flows;
 mod operator;
 mod problems;

@@ -13,6 +13,7 @@ use futures_util::{SinkExt, StreamExt};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tenure_codec::record::Position;
 use tenure_document::flow::{Reason, Spec, reason::Code};
+use tenure_net::reach::ApprovedNetworks;
 use tenure_pipeline::source::{End, Opener, Source};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::upstream::Upstream;
@@ -38,8 +39,9 @@ fn flow(source: &str) -> Arc<Spec> {
     ))
 }
 
+/// Returns an opener that lets the tests' servers redirect to each other.
 pub(crate) fn sources() -> Sources {
-    Sources::new(ExecList::default())
+    Sources::new(ExecList::default()).reaching(ApprovedNetworks::new(vec!["127.0.0.0/8".parse().unwrap()], Vec::new()))
 }
 
 pub(crate) async fn open(sources: &Sources, source: &str, position: Option<&str>) -> Result<Box<dyn Source>, Reason> {

@@ -119,10 +119,10 @@ pub struct HttpSource {
     /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
-    /// Restricts the addresses that the source may connect to. Use this if the URL comes from an external party. If set,
+    /// Restricts the addresses that the source may connect to, even if the document itself names them. If set,
     /// the source may connect only to public addresses and to the listed networks, such as `10.0.0.0/8`. Public
     /// addresses require https, and the listed networks also allow http. A redirect may lead only to the same server or
-    /// to a public https address. Default: no restriction.
+    /// to a public https address. Default: only addresses from rows and upstreams are restricted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
     /// Signs each request for Amazon S3 or a compatible store, so that the URL can be that of a private object. Default:

@@ -134,7 +134,7 @@ impl KafkaSource {
             "sasl.token",
         ],
         row_fields: &[
-            ("brokers.**", RowField::Plain("host:9092")),
+            ("brokers.**", RowField::Server("host:9092")),
             ("topic", RowField::TEXT),
             ("share", RowField::Plain("1/1")),
             ("sasl.mechanism", RowField::Plain("plain")),
@@ -151,7 +151,7 @@ impl KafkaSource {
             ("sasl.extensions.*", RowField::TEXT),
             ("sasl.region", RowField::TEXT),
             ("envelope", RowField::Plain("confluent")),
-            ("registry.url", RowField::Plain("https://host")),
+            ("registry.url", RowField::Server("https://host")),
             ("registry.user", RowField::TEXT),
             ("registry.password.value", RowField::Secret),
             ("tombstones", RowField::Plain("filter")),
@@ -237,8 +237,8 @@ impl SourceSettings for KafkaSource {
         self.sasl.as_ref().is_some_and(|sasl| sasl.mechanism == SaslMechanism::AwsMskIam)
     }
 
-    fn address(&self) -> Option<String> {
-        self.servers().into_iter().next()
+    fn addresses(&self) -> Vec<String> {
+        self.servers()
     }
 
     fn position_scope(&self) -> Option<String> {

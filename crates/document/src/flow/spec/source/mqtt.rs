@@ -140,7 +140,7 @@ impl MqttSource {
         added: &[],
         secret_fields: &["password"],
         row_fields: &[
-            ("url", RowField::Plain("mqtts://host")),
+            ("url", RowField::Server("mqtts://host")),
             ("topics.**", RowField::TEXT),
             ("user", RowField::TEXT),
             ("password.value", RowField::Secret),
@@ -275,8 +275,8 @@ impl SourceSettings for MqttSource {
         [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
     }
 
-    fn address(&self) -> Option<String> {
-        Some(self.server().ok()?.address)
+    fn addresses(&self) -> Vec<String> {
+        self.server().into_iter().map(|server| server.address).collect()
     }
 
     /// The position only records that a session exists. The broker decides which messages it sends.

@@ -72,7 +72,7 @@ impl NatsSource {
         added: &[],
         secret_fields: &["credentials", "password", "token"],
         row_fields: &[
-            ("url.**", RowField::Plain("tls://host")),
+            ("url.**", RowField::Server("tls://host")),
             ("stream", RowField::TEXT),
             ("subject", RowField::TEXT),
             ("token.value", RowField::Secret),
@@ -161,8 +161,8 @@ impl SourceSettings for NatsSource {
         [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
     }
 
-    fn address(&self) -> Option<String> {
-        Some(self.servers().ok()?.swap_remove(0).address)
+    fn addresses(&self) -> Vec<String> {
+        self.servers().into_iter().flatten().map(|server| server.address).collect()
     }
 
     fn position_scope(&self) -> Option<String> {

@@ -35,9 +35,9 @@ pub trait SourceSettings: Any {
         None
     }
 
-    /// Returns the upstream's `host:port`, if the source connects without an HTTP request.
-    fn address(&self) -> Option<String> {
-        None
+    /// Returns the `host:port` of each of the upstream's servers, if the source connects without an HTTP request.
+    fn addresses(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// Returns the URL and the headers, if the source makes an HTTP request.

@@ -72,7 +72,7 @@ impl Tcp {
         secret_fields: &["hello.*.request.headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
-            ("address", RowField::TEXT),
+            ("address", RowField::Server("1")),
             ("tls", RowField::TEXT),
             ("keepalive.every", RowField::SPAN),
             ("keepalive.timeout", RowField::SPAN),
@@ -120,8 +120,8 @@ impl SourceSettings for Tcp {
         [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
     }
 
-    fn address(&self) -> Option<String> {
-        Some(self.address.clone())
+    fn addresses(&self) -> Vec<String> {
+        vec![self.address.clone()]
     }
 
     fn proxy(&self) -> Option<&Text> {

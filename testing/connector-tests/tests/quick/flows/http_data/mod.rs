@@ -24,7 +24,6 @@ use tenure_pipeline::{
     stop::StopSignal,
 };
 use tenure_sinks::registry::Sinks;
-use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -56,7 +55,7 @@ impl Run {
         let flow = spec(&json!({ "id": "f", "source": source, "codec": codec, "sink": sink }).to_string());
         let (outlets, rejected) = (Outlets::default(), TempDir::new().unwrap());
         let sinks = sinks.with_outlets(outlets.clone()).with_rejected_dir(rejected.path().into());
-        let opener = Arc::new(Sources::new(ExecList::default()));
+        let opener = Arc::new(crate::flows::sources::sources());
         let connectors = Connectors::new(Setup { world: world(), opener, sinks: Arc::new(sinks) });
         let (stop, gauge, grant) = (StopSignal::new(), Arc::new(Gauge::default()), grant(OnLeaseLoss::Stop, 1));
         let validity = grant.validity.clone();

@@ -58,7 +58,7 @@ fn closed(upstream: &Upstream) -> usize {
 }
 
 fn direct() -> Route {
-    Route::direct(Reach::Anywhere, None)
+    Route::direct(Reach::anywhere(), None)
 }
 
 async fn fetch(pool: &ConnectionPool, method: &str, url: &str) -> Result<String, Reason> {

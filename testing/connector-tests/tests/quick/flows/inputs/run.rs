@@ -18,7 +18,6 @@ use tenure_pipeline::{
     stop::StopSignal,
 };
 use tenure_sinks::registry::Sinks;
-use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::{task::JoinHandle, time::sleep};
 
 use crate::support::{TIMEOUT, grant, spec, world};
@@ -42,7 +41,7 @@ impl Run {
         }
         let (flow, exits) = (spec(&document.to_string()), Arc::new(Mutex::new(Vec::new())));
         let sinks = Arc::new(Sinks::new("tenure/test/1", world()));
-        let opener = Arc::new(Sources::new(ExecList::default()));
+        let opener = Arc::new(crate::flows::sources::sources());
         let (connectors, ended) = (Connectors::new(Setup { world: world(), opener, sinks }), Arc::clone(&exits));
         let task = tokio::spawn(async move {
             let mut grant = grant(OnLeaseLoss::RideThrough, 1);

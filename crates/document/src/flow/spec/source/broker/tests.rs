@@ -27,7 +27,7 @@ fn common_forms_of_a_broker_address_are_accepted() {
         ("kafka", json!({ "brokers": "a, b:1,", "share": "2 / 4" }), "a:9092", Replay::Resumes),
     ] {
         let spec = flow(kind, &settings, &json!("/a")).unwrap();
-        assert_eq!(spec.source.settings().unwrap().address().unwrap(), address);
+        assert_eq!(spec.source.settings().unwrap().addresses()[0], address);
         assert_eq!(guarantees(&spec).replay, replay);
     }
 }
