@@ -16,6 +16,7 @@ use tenure_control::transfer::{
 use tenure_document::{
     base_url::BaseUrl,
     flow::spec::{BodyLayout, HttpSink, ProxyUrl, Secret, Span, Text},
+    host::Host,
     id::FlowId,
 };
 use tenure_system::secret;
@@ -44,6 +45,7 @@ pub struct RawDps {
     data: Option<String>,
     url: Option<BaseUrl>,
     reach: Vec<String>,
+    trusted_hosts: Vec<String>,
     proxy: Option<Text>,
     tls_ca: Option<String>,
     control_plane: Option<BaseUrl>,
@@ -77,6 +79,8 @@ pub struct DpsConfig {
     pub is_encrypted: bool,
     /// The private networks that the data plane may connect to when a control plane's message supplies the address.
     pub reach: Vec<String>,
+    /// The hosts to which an asset may have the data plane's own credentials sent.
+    pub trusted_hosts: Vec<Host>,
     /// The proxy for the addresses that are neither private nor in `reach`.
     pub proxy: Option<DpsProxy>,
     /// Additional certificate authorities to trust for receivers and control planes.
@@ -172,6 +176,9 @@ impl RawDps {
                     .to_owned(),
             );
         }
+        let trusted =
+            |host: &String| host.parse().map_err(|why| problems.push(format!("dps.trusted-hosts: {why}"))).ok();
+        let trusted_hosts = self.trusted_hosts.iter().filter_map(trusted).collect();
         let config = DpsConfig {
             id: id.unwrap_or_else(|| DEFAULT_ID.to_owned()),
             listen,
@@ -181,6 +188,7 @@ impl RawDps {
             url,
             is_encrypted,
             reach,
+            trusted_hosts,
             proxy,
             tls_ca,
             control_plane,

@@ -37,6 +37,25 @@ impl<E: Environment> TransferBuilder<'_, E> {
         ))
     }
 
+    /// Checks that an asset may have the data plane's own credentials sent to `url`.
+    pub(crate) fn check_trusted(&self, field: &str, url: &str) -> Result<(), String> {
+        let host = Host::of_url(url);
+        // A connection without TLS can go only to the networks in `dps.reach`.
+        let is_in_reach =
+            url.starts_with("http://") || Reach::public_and(&self.config.reach).allows_unresolved(&host, false);
+        if is_in_reach
+            || self.config.trusted_hosts.iter().any(|it| it.includes(&host))
+            || self.environment.assumes_trust(&host)
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "{field}: {} would receive this data plane's own credentials; add the host to dps.trusted-hosts, or give \
+             the asset credentials of its own",
+            host.name()
+        ))
+    }
+
     fn is_cluster_port(&self, port: u16) -> bool {
         self.environment.is_node_port(port) || self.config.listen.is_some_and(|listen| listen.port() == port)
     }

@@ -140,6 +140,13 @@ impl Asset {
         std::iter::once((self.address.field.as_str(), self.address.url.as_str())).chain(login)
     }
 
+    /// True if reading the asset takes a secret from `dps.secrets.dir`, or the node's AWS credentials.
+    pub(crate) fn uses_node_credentials(&self) -> bool {
+        self.secret_header.is_some()
+            || self.login.is_some()
+            || self.address.s3.as_ref().is_some_and(|it| it.keys.is_none())
+    }
+
     /// Returns the source that reads the asset, and the parameters of its flow. The flow refers to the files of the
     /// secrets, so that they can be rotated. This checks that the files exist.
     pub(crate) async fn source(

@@ -5,6 +5,7 @@ use std::{net::IpAddr, time::Duration};
 
 use tenure_config::DpsConfig;
 use tenure_document::flow::spec::Secret;
+use tenure_document::host::Host;
 use tenure_net::signatures::SigningKey;
 use tokio::{net::lookup_host, time::timeout};
 
@@ -21,6 +22,11 @@ pub(crate) struct TransferBuilder<'a, E> {
 pub(crate) trait Environment: Sync {
     /// Whether a node uses this port for its API or for its peers.
     fn is_node_port(&self, port: u16) -> bool;
+
+    /// Whether a host counts as trusted because the settings are unknown.
+    fn assumes_trust(&self, _host: &Host) -> bool {
+        false
+    }
 
     /// Returns the addresses of a host, or `None` if they are unknown.
     fn resolve(&self, host: &str) -> impl Future<Output = Option<Vec<IpAddr>>> + Send;

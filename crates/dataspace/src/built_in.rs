@@ -30,6 +30,9 @@ impl<E: Environment> TransferBuilder<'_, E> {
         let asset = Asset::read(default.as_ref().unwrap_or(&request.asset), request.asset_type)?;
         for (field, url) in asset.urls() {
             self.check_address(field, url).await?;
+            if default.is_none() && asset.uses_node_credentials() {
+                self.check_trusted(field, url)?;
+            }
         }
         let renewal = match direction {
             TransferDirection::Pull if name == HTTP_PULL_PROFILE => Some(self.participants(request).await?),

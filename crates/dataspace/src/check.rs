@@ -224,9 +224,9 @@ fn list_warnings(list: &AssetList) -> Vec<String> {
 /// Describes what was not checked.
 fn unchecked(config: Option<&DpsConfig>, machine: &LocalMachine<'_>) -> Vec<String> {
     let (hosts, secrets) = (machine.unchecked_hosts().join(", "), machine.unchecked_secrets().join(", "));
-    let has_hosts = !hosts.is_empty();
+    let (has_hosts, trusted) = (!hosts.is_empty(), machine.assumed_trusted().join(", "));
     let warnings = match config {
-        None => [
+        None => vec![
             Some(format!(
                 "dps.reach, dps.secrets.dir and dps.register.source-types were not checked, because no settings file \
                  with a [dps] section was found; pass the servers' settings with --config. The address types {} are \
@@ -236,8 +236,9 @@ fn unchecked(config: Option<&DpsConfig>, machine: &LocalMachine<'_>) -> Vec<Stri
             has_hosts
                 .then(|| format!("dps.reach must cover these hosts, unless they are public and use HTTPS: {hosts}")),
             (!secrets.is_empty()).then(|| format!("dps.secrets.dir must have these files: {secrets}")),
+            (!trusted.is_empty()).then(|| format!("dps.trusted-hosts must have these hosts: {trusted}")),
         ],
-        Some(config) => [
+        Some(config) => vec![
             has_hosts.then(|| {
                 format!(
                     "dps.reach was not checked for the hosts that this machine cannot resolve; run the check on a \

@@ -9,6 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tenure_config::LocalDpsConfig;
 use tenure_document::flow::spec::Secret;
+use tenure_document::host::Host;
 use tokio::sync::OnceCell;
 
 use crate::builder::{self, Environment};
@@ -25,6 +26,7 @@ pub(super) struct LocalMachine<'a> {
     settings: Option<&'a LocalDpsConfig>,
     hosts: Mutex<BTreeMap<String, Resolution>>,
     unchecked_secrets: Mutex<BTreeSet<String>>,
+    assumed_trusted: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> LocalMachine<'a> {
@@ -42,6 +44,11 @@ impl<'a> LocalMachine<'a> {
             .collect()
     }
 
+    /// Returns the hosts that were not compared with `dps.trusted-hosts`.
+    pub(super) fn assumed_trusted(&self) -> Vec<String> {
+        self.assumed_trusted.lock().iter().cloned().collect()
+    }
+
     /// Returns the names of the secrets whose files were not looked for.
     pub(super) fn unchecked_secrets(&self) -> Vec<String> {
         self.unchecked_secrets.lock().iter().cloned().collect()
@@ -51,6 +58,11 @@ impl<'a> LocalMachine<'a> {
 impl Environment for LocalMachine<'_> {
     fn is_node_port(&self, port: u16) -> bool {
         self.settings.is_some_and(|settings| settings.node_ports.contains(&port))
+    }
+
+    fn assumes_trust(&self, host: &Host) -> bool {
+        self.assumed_trusted.lock().extend(self.settings.is_none().then(|| host.name().to_owned()));
+        self.settings.is_none()
     }
 
     async fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {

@@ -102,6 +102,23 @@ fn reach_and_secrets_are_checked_only_with_settings() {
 }
 
 #[test]
+fn an_asset_can_have_the_nodes_credentials_sent_only_to_a_trusted_host() {
+    let with_secret = json!({ "baseUrl": "https://api.vendor.invalid", "authKey": "X-Key", "secretName": "present" });
+    let with_login = json!({ "oauth2:tokenUrl": "https://id.vendor.invalid", "oauth2:clientId": "c", "oauth2:clientSecretKey": "present" });
+    let in_s3 = json!({ "dataAddress": { "type": "AmazonS3", "endpointOverride": "https://s3.vendor.invalid",
+                                         "region": "eu-west-1", "bucketName": "b", "objectName": "o" } });
+    let trusting = legacy_settings().replace("[dps]\n", "[dps]\ntrusted-hosts = ['*.vendor.invalid']\n");
+    for asset in [asset("a", with_secret), asset("a", with_login), in_s3] {
+        let found = result(Some(&legacy_settings()), &asset);
+        assert!(found.contains("vendor.invalid would receive this data plane's own credentials"), "{found}");
+        assert_eq!(result(Some(&trusting), &asset), "accepted: ");
+        assert!(check(None, &asset.to_string(), &[]).stderr.contains("dps.trusted-hosts must have these hosts"));
+    }
+    let with_own_key = json!({ "baseUrl": "https://api.vendor.invalid", "authKey": "X-Key", "authCode": "hidden" });
+    assert_eq!(result(Some(&legacy_settings()), &asset("a", with_own_key)), "accepted: ");
+}
+
+#[test]
 fn the_registration_decides_which_address_and_which_types_are_checked() {
     let (legacy, old) = (legacy_settings(), asset("a", json!({ "type": "ProxyHttpData" })));
     let new = json!({ "@id": "a", "dataplaneMetadata": { "properties": old["dataAddress"] } });
