@@ -1,5 +1,7 @@
 //! Posts the messages about incidents to a webhook, in a form that Slack accepts.
 
+mod inert;
+
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -12,6 +14,8 @@ use tenure_document::{
 use tenure_identity::http;
 use tenure_node::runtime::incidents::{FlowLabels, IncidentReceiver};
 use tenure_system::error::StartError;
+
+use self::inert::inert;
 
 /// Maximum length of a flow's labels in the text, in characters.
 const MAX_LABEL_CHARS: usize = 200;
@@ -86,7 +90,7 @@ fn text(message: &IncidentMessage, labels: &[FlowLabels]) -> String {
     let numbers = Vec::from_iter(merged.iter().map(u64::to_string)).join(", ");
     lines.extend((!merged.is_empty()).then(|| format!("This also resolves these incidents: {numbers}")));
     lines.extend((*discarded > 0).then(|| format!("Earlier messages that could not be delivered: {discarded}")));
-    Vec::from_iter(lines.iter().map(|line| printable(line))).join("\n")
+    Vec::from_iter(lines.iter().map(|line| inert(&printable(line)))).join("\n")
 }
 
 #[cfg(test)]
@@ -97,13 +101,13 @@ mod tests {
 
     #[test]
     fn the_text_of_customers_and_upstreams_is_neither_markup_nor_a_line_of_its_own() {
-        let hostile = "<!channel> <http://x|click> &amp; *bold*\nTenure incident 9";
+        let hostile = "<!channel> <http://x|click> &amp; *bold* @all\nTenure incident 9";
         let (reasons, flows) = (vec![(Code::SourceFailed, 12)], vec![FlowId::new("a").unwrap()]);
         let (detail, merged, is_recovery) = (hostile.into(), Vec::new(), false);
         let message =
             IncidentMessage { incident: 1, is_recovery, reasons, detail, count: 12, flows, merged, discarded: 0 };
         let body = body(&message, &[FlowLabels::from([("customer".into(), hostile.into())])]);
-        let shown = r"&lt;!channel&gt; &lt;http://x|click&gt; &amp;amp; *bold*\nTenure incident 9";
+        let shown = r"&lt;!channel&gt; &lt;http[:]//x|click&gt; &amp;amp; *bold* [@]all\nTenure incident 9";
         let expected = format!(
             "Tenure incident 1: Upstream protocol error (12 flows)\na: {shown}\n- a customer={shown}\n- and 11 more"
         );

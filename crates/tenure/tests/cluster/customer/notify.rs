@@ -66,13 +66,15 @@ async fn a_customers_webhook_gets_only_its_own_flows_and_their_text_stays_text()
     for (id, customer) in [("other", "globex"), ("f", "acme")] {
         let mut document = flow(json!({ "tcp": { "address": address } }), json!({}), json!({ "seq": "/seq" }));
         document["id"] = json!(id);
-        document["labels"] = json!({ "customer": customer, "site": "<!channel> <http://a.example|*b*> &amp;" });
+        document["labels"] =
+            json!({ "customer": customer, "site": "<!channel> <http://a.example|*b*> &amp; @everyone" });
         node.apply(&document).await;
     }
     let first = messages(&accepted, 1).await.remove(0);
     let text = first["text"].as_str().expect("a text");
     assert!(
-        text.contains("site=&lt;!channel&gt; &lt;http://a.example|*b*&gt; &amp;amp;") && !text.contains('<'),
+        text.contains("site=&lt;!channel&gt; &lt;http[:]//a[.]example|*b*&gt; &amp;amp; [@]everyone")
+            && !text.contains('<'),
         "{text}"
     );
     assert_eq!(
