@@ -18,13 +18,14 @@ use tenure_identity::{
     secret::{ClusterSecretError, SecretSource, Secrets, VARIABLE},
 };
 use tenure_node::metric_labels::MetricLabels;
-use tenure_system::{access::FlowAccess, disk::Disk, error::StartError};
+use tenure_system::{access::FlowAccess, disk::Disk, error::StartError, secret::node_files};
 
 use crate::{
     Network,
     dps::{DpsConfig, RawDps},
     ecs, name,
     notify::{self, NotifySettings},
+    raw::DEFAULT_SETTINGS_FILE,
     raw::{LABEL_SYNTAX, RawConfig, RawExec},
     size::ByteSize,
     store::StoreKind,
@@ -148,11 +149,12 @@ pub(crate) enum ProcessKind {
 
 impl RawConfig {
     /// Fills in settings from the host's metadata (on Amazon ECS), validates them, and warns about an unsuitable data
-    /// directory.
+    /// directory. From then on, flows cannot read the settings file.
     ///
     /// # Errors
     /// The same as for [`RawConfig::check`].
     pub fn on_this_host(mut self) -> Result<Config, Vec<String>> {
+        node_files::protect_file(self.config.as_deref().unwrap_or(DEFAULT_SETTINGS_FILE.as_ref()));
         let unknown = ecs::complete(&mut self).err();
         let mut config = self.check()?;
         config.warnings.extend(unknown);

@@ -15,7 +15,7 @@ use crate::{ByteSize, LogFormat, Network, RawDps, Role, file};
 pub(crate) const LABEL_SYNTAX: &str = "K=V";
 
 /// The settings file that is read by default, if it exists.
-const DEFAULT_SETTINGS_FILE: &str = "tenure.toml";
+pub(crate) const DEFAULT_SETTINGS_FILE: &str = "tenure.toml";
 
 /// A node's settings before validation, from flags and environment variables or from the settings file.
 #[derive(Args, Deserialize, Clone, PartialEq, Debug, Default)]

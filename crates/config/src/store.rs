@@ -147,6 +147,9 @@ pub fn schema(database: DatabaseKind, table: Option<&str>) -> String {
     }
 }
 
+/// The environment variable of `--store`.
+const STORE_VARIABLE: &str = "TENURE_STORE";
+
 /// Parses a PostgreSQL store URL. The `table` parameter is Tenure's own, so it is removed from the connection string.
 fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, String> {
     let (place, parameters) = url.split_once('?').unwrap_or((url, ""));
@@ -158,6 +161,12 @@ fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, Stri
     let table = parse_query(&ours.join("&"))?.pop().map_or_else(|| TABLE.to_owned(), |(_, table)| table);
     if table.is_empty() || table.contains('\0') {
         return Err("the `table` parameter is not a valid table name".to_owned());
+    }
+    let login = place.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
+    let has_password =
+        login.is_some_and(|(_, login)| login.contains(':')) || theirs.iter().any(|it| it.starts_with("password="));
+    if has_password && let Ok(value) = std::env::var(STORE_VARIABLE) {
+        tenure_system::secret::protect_store_variable(STORE_VARIABLE, &value);
     }
     let store = PostgresStore { url, password_file, table };
     // This call validates the settings without connecting. As a side effect, it stops flows from reading the store's

@@ -51,7 +51,7 @@ use tenure_sinks::{
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_store::{Committed, Store};
 use tenure_store_embedded::{AppInbox, WaitHook};
-use tenure_system::{error::StartError, random::random_holder};
+use tenure_system::{error::StartError, random::random_holder, secret::node_files};
 use tokio::{
     net::TcpListener,
     runtime::Handle,
@@ -138,6 +138,8 @@ impl HostedNode {
         let data: Arc<dyn Process> = Arc::new(tasks.0.world(host.data.clone()));
         let dir = DataDir::take(&config.data)
             .map_err(|error| StartError(format!("data directory {}: {error}", config.data.display())))?;
+        node_files::protect_data(&config.data);
+        config.certificates.iter().for_each(|files| node_files::protect_file(&files.key));
         // Bind the port first, so that a second node on the same port fails before it opens a session.
         let listener = TcpListener::bind(config.api).await.map_err(|error| {
             StartError(format!("the API cannot listen on {}: {error}; choose another address with --api", config.api))

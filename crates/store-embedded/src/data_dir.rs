@@ -14,7 +14,6 @@ use crate::{
 };
 
 const IDENTITY_FILE: &str = "member.id";
-const LOG_FILE: &str = "raft.redb";
 
 /// The identity of the member that owns a data directory. Written once per directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -53,7 +52,7 @@ impl DataDir {
     }
 
     pub(crate) fn log_path(&self) -> PathBuf {
-        self.path.join(LOG_FILE)
+        self.path.join(filesystem::LOG_FILE)
     }
 
     fn identity_path(&self) -> PathBuf {

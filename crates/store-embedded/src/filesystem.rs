@@ -2,16 +2,19 @@
 
 use std::{
     fmt::Debug,
-    fs::{self, DirBuilder, File, OpenOptions},
+    fs::{self, DirBuilder, File, OpenOptions, Permissions},
     io,
-    os::unix::fs::{DirBuilderExt as _, FileExt},
+    os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _, PermissionsExt as _},
     path::Path,
     sync::Arc,
 };
 
 use rustix::{fs::FlockOperation, io::Errno};
 
+pub(crate) const LOG_FILE: &str = "raft.redb";
 const LOCK_FILE: &str = "lock";
+/// The mode of the log and the snapshots. The data directory may be one that other users can read, such as a volume.
+pub(crate) const PRIVATE_MODE: u32 = 0o600;
 
 /// The file operations on a data directory. The log file is the exception: it uses a [`LogBackend`](crate::LogBackend).
 /// All methods block.
@@ -111,6 +114,10 @@ pub struct System;
 impl Filesystem for System {
     fn lock_dir(&self, dir: &Path) -> io::Result<Option<Box<dyn DirLock>>> {
         create_dirs(dir)?;
+        // Release 0.5.0 created these files with the default mode. Some file systems do not allow a change.
+        for name in self.file_names(dir)?.iter().filter(|name| *name == LOG_FILE || name.starts_with("snapshot-")) {
+            drop(fs::set_permissions(dir.join(name), Permissions::from_mode(PRIVATE_MODE)));
+        }
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK_FILE))?;
         match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(Box::new(lock))),
@@ -129,7 +136,9 @@ impl Filesystem for System {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
-        Ok(Arc::new(OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?))
+        Ok(Arc::new(
+            OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(PRIVATE_MODE).open(path)?,
+        ))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

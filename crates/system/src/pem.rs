@@ -119,7 +119,9 @@ fn in_memory(contents: &[u8]) -> io::Result<File> {
 
 fn read(parameter: &str, file: &str) -> Result<Vec<u8>, UnusablePem> {
     let text = match variable(parameter, file)? {
-        Some(name) => secret::resolve(&name).map(|text| with_line_breaks(&text).into_bytes()).map_err(|it| it.detail),
+        Some(name) => {
+            secret::resolve_pem(&name).map(|text| with_line_breaks(&text).into_bytes()).map_err(|it| it.detail)
+        }
         None => bounded::read_without_waiting(file, MAX_FILE_BYTES).map_err(|error| error.to_string()),
     };
     text.map_err(|why| UnusablePem(format!("{parameter} {file}: {why}")))

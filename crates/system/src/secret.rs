@@ -1,5 +1,7 @@
 //! Resolves secrets. Documents only hold references to secrets, and the node that needs a value reads it here.
 
+pub mod node_files;
+
 use std::{
     fs,
     os::unix::fs::MetadataExt as _,
@@ -73,10 +75,12 @@ pub enum ProtectedSecret {
     /// The store's password.
     #[error("holds the store's password, which flows and catalogs may not read")]
     StorePassword,
+    /// The node's settings, its TLS key, the store's files, or records.
+    #[error("holds the node's own settings, key or data, which flows and catalogs may not read")]
+    Node,
 }
 
-/// Fails if flows and catalogs may not read `file` or `content`, because that would reveal the cluster's secret or the
-/// store's password.
+/// Fails if flows and catalogs may not read `file` or `content`, because that would reveal a [`ProtectedSecret`].
 pub fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), ProtectedSecret> {
     let cluster = CLUSTER.read();
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
@@ -89,6 +93,9 @@ pub fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), Pro
     let store = STORE.read();
     if is_file(store.file.as_deref()) || store.variable.as_ref().is_some_and(|(_, entry)| contains(entry.as_bytes())) {
         return Err(ProtectedSecret::StorePassword);
+    }
+    if file.is_some_and(|file| node_files::is_protected_file(Path::new(file))) {
+        return Err(ProtectedSecret::Node);
     }
     Ok(())
 }
@@ -116,6 +123,17 @@ fn read_file(path: &str) -> Result<String, String> {
 /// # Errors
 /// Returns [`Code::SecretMissing`]. The message names the variable or file, but never includes a value.
 pub fn resolve(secret: &Secret) -> Result<String, Reason> {
+    match secret {
+        Secret::Env(name) if node_files::is_protected_variable(name) => {
+            let detail = format!("the environment variable {name} {}", ProtectedSecret::Node);
+            Err(Reason::new(Code::SecretMissing, detail))
+        }
+        _ => resolve_pem(secret),
+    }
+}
+
+/// Like [`resolve`], for PEM text that is used but never sent. This may be the node's TLS key.
+pub(crate) fn resolve_pem(secret: &Secret) -> Result<String, Reason> {
     let missing = |detail: String| Reason::new(Code::SecretMissing, detail);
     let (place, value) = match secret {
         Secret::Env(name) => (format!("the environment variable {name}"), read_variable(name)),

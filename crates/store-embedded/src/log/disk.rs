@@ -8,6 +8,7 @@ use std::{
     fmt,
     fs::OpenOptions,
     ops::RangeInclusive,
+    os::unix::fs::OpenOptionsExt as _,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     sync::Arc,
@@ -23,6 +24,7 @@ use crate::{
     checksum::{self, Unreadable},
     data_dir::Stamp,
     error::EngineError,
+    filesystem::PRIVATE_MODE,
     raft::{Entry, LogId, Vote, format},
 };
 
@@ -78,7 +80,8 @@ impl LogBackend {
 impl Default for LogBackend {
     fn default() -> LogBackend {
         let file = LogBackend::new(|path| {
-            let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+            let file =
+                OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(PRIVATE_MODE).open(path)?;
             Ok(Box::new(redb::backends::FileBackend::new(file)))
         });
         LogBackend { is_file: true, ..file }

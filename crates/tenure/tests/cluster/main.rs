@@ -47,6 +47,7 @@ mod live;
 mod lost_fence;
 mod manual;
 mod metrics;
+mod node_files;
 mod paging;
 mod power_loss;
 mod preview;

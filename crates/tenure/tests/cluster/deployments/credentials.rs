@@ -91,6 +91,16 @@ async fn pgpassword_is_used_for_the_store_and_for_nothing_else() {
     assert_eq!(code, 0, "{output}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_url_with_a_password_is_used_for_the_store_and_for_nothing_else() {
+    let (_postgres, url) = server_with_password();
+    let url = url.replace("tenure@", "tenure:first@");
+    let node = Node::start_with(&environment(&[("TENURE_STORE", &url), ("PG_URL", &url)]), CONFIG).await;
+    assert_unreadable(&node, &query(&json!({ "env": "TENURE_STORE" })), PROTECTED_ERROR);
+    let (code, output) = check_catalog(&node, &query(&json!({ "env": "PG_URL" })));
+    assert_eq!(code, 0, "{output}");
+}
+
 /// A proxy in front of PostgreSQL that behaves like RDS: it requires TLS, requests a cleartext password, and checks
 /// that the password is a valid IAM token.
 #[derive(Clone)]
