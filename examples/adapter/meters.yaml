@@ -2,7 +2,6 @@
 catalog: meters
 from:
   file: { path: examples/adapter/meters.csv }
-secrets: [key]
 flow:
   id: "meter.${meter}"
   params: { meter: "${meter}", key: "${key}" }

@@ -4,6 +4,7 @@
 pub(crate) mod catalog;
 pub(crate) mod changed_fields;
 mod connections;
+mod credentials;
 pub mod history;
 pub mod holds;
 mod last_commit;
@@ -120,6 +121,10 @@ pub struct Flow {
     /// The latest `flow acknowledge`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledged: Option<Box<Stamped<AcknowledgedLoss>>>,
+    /// Set if `document` only seals the credentials that this revision of the record had in plain text. A holder that
+    /// runs that revision does not restart the flow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealed_from: Option<Revision>,
     /// The oldest release that can read this record, unless [`Release::PREVIOUS`] can. [`Flow::marked`] sets it.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "needed_release::supported")]
     pub needs_release: Option<Release>,
@@ -478,6 +483,7 @@ impl Flow {
             transfer: None,
             actions: None,
             acknowledged: None,
+            sealed_from: None,
             needs_release: None,
             decoded_hosts: None,
         }

@@ -7,10 +7,12 @@
 //! 2. [`flow`]: flow documents, their guarantees, and the reasons that a flow reports.
 //! 3. [`catalog`]: the document that turns a list of feeds into flows; [`list`]: the rows of such a list.
 //! 4. [`features`], [`release`]: which nodes can run a document.
-//! 5. [`load`]: parses documents, and reports each error with its location.
+//! 5. [`credentials`]: which texts of a document are sealed without being declared as secrets.
+//! 6. [`load`]: parses documents, and reports each error with its location.
 
 pub mod base_url;
 pub mod catalog;
+pub mod credentials;
 pub mod features;
 pub mod flow;
 pub mod host;

@@ -10,6 +10,7 @@ use std::{
 
 use parking_lot::RwLock;
 use tenure_document::{
+    credentials,
     flow::{Reason, reason::Code, spec::Secret},
     load::CLUSTER_VARIABLE,
 };
@@ -138,7 +139,7 @@ pub(crate) fn resolve_pem(secret: &Secret) -> Result<String, Reason> {
     let (place, value) = match secret {
         Secret::Env(name) => (format!("the environment variable {name}"), read_variable(name)),
         Secret::File(path) => (format!("the file {path}"), read_file(path)),
-        Secret::Value(value) => return Ok(value.trim().to_owned()),
+        Secret::Value(value) => return Ok(credentials::text_of_value(value).to_owned()),
         Secret::Sealed(_) => {
             return Err(missing("a sealed secret can only be decrypted by the nodes of its cluster".to_owned()));
         }

@@ -15,6 +15,7 @@ mod diff;
 mod effects;
 mod hosts;
 mod listing;
+mod listing_secrets;
 mod misread;
 pub mod reconciler;
 mod removals;

@@ -33,6 +33,10 @@ impl Inbox {
         self.orders.get(flow).map(|(order, at)| (order, *at))
     }
 
+    pub(super) fn order_mut(&mut self, flow: &FlowId) -> Option<&mut Arc<InboxOrder>> {
+        self.orders.get_mut(flow).map(|(order, _)| order)
+    }
+
     /// Returns the number of times that the user has restarted the flow, according to the flow's entry in this node's
     /// inbox.
     pub(super) fn restarts(&self, flow: &FlowId) -> u64 {
@@ -91,6 +95,7 @@ impl NodeMachine {
 
     pub(super) fn inbox_has(&mut self, now: Moment, flow: FlowId, order: Arc<InboxOrder>, at: Revision) {
         self.stall_detector.on_activity(now);
+        self.follow_sealing(&flow, &order);
         self.inbox.list(flow, order, at);
     }
 
@@ -103,6 +108,7 @@ impl NodeMachine {
 
     pub(super) fn inbox_put(&mut self, now: Moment, flow: FlowId, order: Arc<InboxOrder>, at: Revision) {
         self.stall_detector.on_activity(now);
+        self.follow_sealing(&flow, &order);
         if self.inbox.put(flow.clone(), order, at) {
             self.reconcile(now, &flow);
         }

@@ -24,6 +24,7 @@
 //! - `orphans`: polls the fences of flows that keep running while the session is unconfirmed.
 //! - `readers`: closes the connections of live feeds, which outlive their pipelines.
 //! - `connections`: gives flows with `continuity` a second connection, on this node or for another one.
+//! - `sealing`: keeps a flow connected when its credentials are sealed in the store.
 //! - `leaving`: hands over, releases or stops all flows during shutdown.
 //!
 //! The runtime must deliver exactly one result for each [`Effect::OpenSession`], [`Effect::Renew`] and
@@ -34,6 +35,7 @@ mod effect;
 mod inbox;
 mod input;
 mod leaving;
+mod sealing;
 mod session;
 mod orphans;
 mod rate_limit;

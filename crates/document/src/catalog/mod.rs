@@ -52,8 +52,8 @@ pub struct CatalogDocument {
     /// Default: all rows.
     #[serde(rename = "where", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub only: BTreeMap<String, Values>,
-    /// Columns that hold secrets. Their values are sealed (encrypted) before they are stored, and are shown as `***`.
-    /// Default: none.
+    /// Further columns to seal (encrypt) and show as `***`. A column that fills a credential is sealed without being
+    /// listed. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
     /// Controls when a flow is removed after its row has disappeared. Default: `{ after: 10m, most: 5% }`.

@@ -5,6 +5,7 @@
 //! ```
 
 mod array;
+mod credential_columns;
 mod expansion;
 mod filter;
 mod flow;
@@ -32,6 +33,7 @@ use crate::{
 
 pub use self::sample::SampleFlow;
 use self::{
+    credential_columns::{CredentialColumns, without_credentials},
     expansion::{Each, Expansion},
     flow::FlowTemplate,
     row::{Row, in_enclosing_row, is_within},
@@ -52,6 +54,7 @@ pub struct Template {
     /// The templates that a row selects from. There is at least one, and all have the same `id`.
     flows: Vec<FlowTemplate>,
     secrets: Vec<String>,
+    credentials: CredentialColumns,
     split: Option<ListSplit>,
 }
 
@@ -97,7 +100,8 @@ impl Template {
         let compared = catalog.only.keys().chain(flows.iter().flat_map(|flow| flow.only.keys())).map(String::as_str);
         let each = catalog.each.as_ref().map(|pointer| Each::new(pointer, used().chain(compared)));
         let (secrets, split) = (catalog.secrets.clone(), catalog.split.clone());
-        (Template { each, only: catalog.only.clone(), flows, secrets, split }, problems)
+        let credentials = CredentialColumns::of(&flows);
+        (Template { each, only: catalog.only.clone(), flows, secrets, credentials, split }, problems)
     }
 
     /// Returns all errors in a catalog's templates that do not depend on the rows.
@@ -135,7 +139,9 @@ impl Template {
                 Err(_) if rows.enclosing_row().is_some_and(|row| self.excludes_enclosing(&row)) => Ok(None),
                 Err(why) => Err(why),
             };
-            filled.map_err(|why| self.bad_row(&rows.name(number, index), rows.row(index).ok(), &why)).transpose()
+            let bad =
+                |why: String| self.bad_row(&rows.name(number, index), rows.row(index).ok(), &without_credentials(&why));
+            filled.map_err(bad).transpose().map(|flow| flow.map(|document| self.credentials.mark(document)))
         })
     }
 
@@ -193,6 +199,7 @@ impl Template {
         }
         let describe = |column: &String| match row.get(column) {
             _ if self.secrets.iter().any(|secret| is_within(column, secret)) => format!("{column} is a secret"),
+            _ if self.credentials.contains(column) => format!("{column} is a secret"),
             Ok(Some(cell)) => format!("{column} is {:?}", cell.text),
             Ok(None) | Err(_) => format!("{column} has no value"),
         };

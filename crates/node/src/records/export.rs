@@ -119,7 +119,7 @@ pub(super) fn stored_flow(snapshot: &Snapshot, stored: &Entry) -> Result<Flow, U
 pub(super) fn portable_flow(mut flow: Flow) -> Flow {
     flow.owner.iter_mut().for_each(|owner| owner.created = Revision(0));
     flow.transfer.iter_mut().for_each(|transfer| transfer.since = Revision(0));
-    Flow { requested_node: None, former_documents: Vec::new(), ..flow }
+    Flow { requested_node: None, sealed_from: None, former_documents: Vec::new(), ..flow }
 }
 
 pub(super) fn portable_sync(mut sync: CatalogSync) -> CatalogSync {

@@ -108,6 +108,7 @@ pub fn applied(
             .clone()
             .filter(|_| is_same_database && scale(&existing.document) == scale(document)),
         left_unread: existing.left_unread.clone().filter(|_| !ignores_next_link),
+        sealed_from: None,
         ..existing.clone()
     };
     if encode(&flow).len() > MAX_RECORD_BYTES {

@@ -3,6 +3,7 @@
 mod backup;
 mod catalogs;
 mod control_planes;
+pub(super) mod credentials;
 mod hosts;
 mod prune;
 mod transfers;
@@ -205,6 +206,7 @@ impl ServerBackend {
 
     /// Applies flows. With `keep`, they carry their positions over.
     async fn apply_all(&self, mut specs: Vec<Spec>, only_if: IfMatch, keep: bool) -> Vec<ApplyOutcome> {
+        self.mark_flows(&mut specs);
         if let Err(error) = self.seal(&mut specs).await {
             let refused = |spec: &Spec| ApplyOutcome::of(spec, Err(error.clone()));
             return specs.iter().map(refused).collect();

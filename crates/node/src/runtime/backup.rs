@@ -1,6 +1,7 @@
 //! Exports records from a store and imports them into one.
 
 mod control_planes;
+mod credentials;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,6 +18,7 @@ use tenure_store::{Key, Snapshot, Store, Txn, state::MAX_IDS_PER_SECOND};
 use tenure_system::keyring::{KeyBytes, Keyring};
 
 use super::{
+    backend::credentials::compat,
     calls::{self, MAX_ATTEMPTS, STORE_TIMEOUT},
     cluster_keys::ClusterKeys,
 };
@@ -78,6 +80,9 @@ impl Backups {
         let mut records = self.open(&export, &old_keys)?;
         check_documents(&records)?;
         check_readable(&records, nodes)?;
+        if !compat::has_older_node(nodes.iter().map(|(name, version)| (name, version.as_str()))) {
+            self.mark_credentials(&mut records).await?;
+        }
         self.seal(&mut records, check_only).await?;
         self.check_catalogs(&records).await?;
         self.check_control_planes(&records.control_planes).await?;

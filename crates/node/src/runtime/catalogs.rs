@@ -18,7 +18,13 @@ use tenure_document::{
 use tenure_system::keyring::Keyring;
 use tracing::{info, warn};
 
-use super::{backend::ServerBackend, calls::STORE_TIMEOUT};
+use super::{
+    backend::{
+        ServerBackend,
+        credentials::{StoredCredentials, compat},
+    },
+    calls::STORE_TIMEOUT,
+};
 use crate::records::{catalogs, plans};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,7 +38,13 @@ pub async fn reconcile(server: Arc<ServerBackend>, broadcast: impl Fn(&CatalogSt
     let mut machine = Reconciler::new(server.me.clone());
     let mut in_flight: FuturesUnordered<BoxFuture<'_, Input>> = FuturesUnordered::new();
     let (mut revisions, status) = (server.read_model.revisions(), server.node.status());
+    let mut stored_credentials = StoredCredentials::default();
     loop {
+        if stored_credentials.seal_if_due(&server).await {
+            // The pending changes may have credentials in plain text.
+            machine = Reconciler::new(server.me.clone());
+            in_flight.clear();
+        }
         let awaited = machine.awaits();
         let reached = async { drop(revisions.wait_for(|now| Some(*now) >= awaited).await) };
         let input = tokio::select! {
@@ -82,7 +94,18 @@ async fn read(server: &ServerBackend, reader: ListReaderId, catalog: Arc<Catalog
         let (keyring, mut opened) = (keyring.map_err(|error| error.to_string())?, document.clone());
         keyring.open(&mut opened);
         server.check_nodes_can_read(&opened).map_err(|error| error.to_string())?;
-        server.list(opened, &keyring).await
+        let keeps_plain = compat::keeps_plain_rows(server.read_model.snapshot().records(), &document.catalog);
+        let mut listing = server.list(opened, &keyring, keeps_plain).await?;
+        // Only the rows show whether a catalog that declares no secret has credentials.
+        let mut has_credentials = false;
+        if !has_secrets {
+            listing.change_secrets(&mut |secret| has_credentials |= secret.is_sealed());
+        }
+        if has_credentials {
+            keyring.open(&mut listing);
+            server.keys.for_sealing().await.map_err(|error| error.to_string())?.seal(&mut listing);
+        }
+        Ok(listing)
     };
     Input::Read(reader, listed.await)
 }

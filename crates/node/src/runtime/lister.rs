@@ -45,9 +45,16 @@ pub struct Lister {
 }
 
 impl Lister {
-    /// Reads all of the catalog's rows, or returns the reason why that failed.
-    pub(super) async fn list(&self, mut catalog: CatalogDocument, keyring: &Keyring) -> Result<Listing, ListError> {
+    /// Reads all of the catalog's rows, or returns the reason why that failed. With `keeps_plain`, only the secrets
+    /// that the catalog declares are sealed.
+    pub(super) async fn list(
+        &self,
+        mut catalog: CatalogDocument,
+        keyring: &Keyring,
+        keeps_plain: bool,
+    ) -> Result<Listing, ListError> {
         let template = opened_template(&mut catalog, keyring)?;
+        let template = if keeps_plain { template.without_marks() } else { template };
         let read = self.world.timeout(READ_TIMEOUT, self.rows.read(&catalog.from)).await;
         let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the catalog's rows"))??;
         template.check_list(&rows)?;

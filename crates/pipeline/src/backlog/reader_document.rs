@@ -5,9 +5,12 @@
 
 use crc32c::crc32c;
 use serde::{Deserialize, Serialize};
-use tenure_document::flow::{
-    Spec,
-    spec::{HasSecrets, InputFormat},
+use tenure_document::{
+    credentials::KnownParams,
+    flow::{
+        Document, Spec,
+        spec::{HasSecrets, InputFormat},
+    },
 };
 use tracing::warn;
 
@@ -37,7 +40,12 @@ impl ReaderDocument {
     /// Takes over `edited` if it has the same source. Returns true if that is a change.
     pub(super) fn follow(&mut self, edited: &Spec) -> bool {
         let is_due = match self {
-            ReaderDocument::Complete(spec) => spec != edited && source_checksum(spec) == source_checksum(edited),
+            ReaderDocument::Complete(spec) => {
+                // A reader stays connected when its credentials are sealed.
+                let marked = spec.with_credentials_marked(&KnownParams::as_in(edited));
+                let has_same_source = |own: &Document| source_checksum(own) == source_checksum(edited);
+                spec != edited && (has_same_source(spec) || marked.is_some_and(|marked| has_same_source(&marked)))
+            }
             ReaderDocument::Stored(values) => {
                 stored_format(values, edited).is_some_and(|stored| stored.source == source_checksum(edited))
             }
@@ -88,8 +96,8 @@ fn stored_format(values: &StoredValues, current: &Spec) -> Option<StoredFormat> 
 }
 
 /// Identifies the source and its parameters, whose text may contain a password. A new secret is not a new source.
-fn source_checksum(spec: &Spec) -> u32 {
-    let document = spec.document().hidden();
+fn source_checksum(document: &Document) -> u32 {
+    let document = document.hidden();
     crc32c(to_json(&(&document.source, &document.params)).as_bytes())
 }
 

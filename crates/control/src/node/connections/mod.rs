@@ -116,6 +116,11 @@ impl Review<'_> {
 }
 
 impl ConnectionTable {
+    /// Returns the order that the flow's warm reader follows.
+    pub(super) fn warm_order_mut(&mut self, flow: &FlowId) -> Option<&mut Arc<InboxOrder>> {
+        Some(&mut self.flows.get_mut(flow)?.warm.as_mut()?.order)
+    }
+
     pub(super) fn flows(&self) -> impl Iterator<Item = &FlowId> {
         self.flows.keys()
     }

@@ -122,6 +122,8 @@ impl Harness {
             ["terminate", flow] => self.stop(flow, Desired::Terminated),
             ["resume", flow] => self.resume(flow),
             ["update", flows] => each(flows).for_each(|flow| self.change(&flow, update)),
+            ["seal", flow] => self.change(flow, |order| seal(order, 0)),
+            ["seal", flow, "after", "an", "unseen", "edit"] => self.change(flow, |order| seal(order, 1)),
             ["restart", flow] => self.change(flow, |order| order.flow.restarts += 1),
             ["wish", flow, to] => self.change(flow, |order| order.flow.requested_node = Some(node(to))),
             ["weigh", flow, weight] => self.change(flow, |order| weigh(order, weight.parse().unwrap())),
@@ -570,6 +572,13 @@ pub(super) fn record(flow: &str, strict: bool) -> Flow {
 
 fn update(order: &mut InboxOrder) {
     order.flow.document.source.get_mut::<Tcp>().unwrap().address += "1";
+}
+
+/// Replaces the flow's key with a sealed one, after `unseen` revisions of the flow's record that the node has missed.
+fn seal(order: &mut InboxOrder, unseen: u64) {
+    let revision = order.assignment.generation.0 + unseen;
+    order.flow.document.params.insert("key".to_owned(), serde_json::from_str(r#"{"sealed": "k.n.c"}"#).unwrap());
+    (order.flow.sealed_from, order.assignment.generation) = (Some(Revision(revision)), Revision(revision + 1));
 }
 
 fn revert(order: &mut InboxOrder) {

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use super::{
     flow::{FlowTemplate, Shape},
     place::{self, FieldKind},
-    slot::Slot,
+    slot::{self, Slot},
 };
 use crate::{
     catalog::TemplatePiece,
+    credentials::is_credential_name,
     flow::{
         Document,
         spec::{ConnectionKind, CredentialUse, HostField, RowHost, Tcp, database_hosts, placeholders, server_part},
@@ -151,7 +152,10 @@ impl FlowTemplate {
                 params.any(|param| seen.insert(param) && self.has_credentials(param, seen))
             }
             Shape::Fixed(_) => false,
-            Shape::Slot(slot) => (slot.is_secret || slot.place == FieldKind::Secret) && has_own_part(slot),
+            Shape::Slot(slot) => {
+                let is_secret = slot.is_secret || slot::columns(&slot.pieces).any(is_credential_name);
+                (is_secret || slot.place == FieldKind::Secret) && has_own_part(slot)
+            }
             Shape::List(items) => items.iter().any(|item| self.has_credentials(*item, seen)),
             Shape::Map(entries) => entries.iter().any(|(key, part)| match (key.as_str(), &self.parts[*part].shape) {
                 // These credentials go to other servers.
@@ -232,6 +236,7 @@ mod tests {
             (json!({ "value": "${other|0123456789}" }), "!"),
             (json!({ "value": "Bearer ${key}" }), ""),
             (json!({ "value": "${id}:0123456789" }), "!"),
+            (json!("${api_key|0123456789}"), "!"),
             (json!({ "env": "KEY" }), "!"),
             (json!({ "file": "/key" }), "!"),
             (json!({ "value": "0123456789" }), "!"),

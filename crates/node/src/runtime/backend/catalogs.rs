@@ -22,7 +22,7 @@ use tenure_document::{
 use tenure_store::Txn;
 use tenure_system::keyring::Keyring;
 
-use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret, hosts::first_hosts};
+use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, credentials::compat, has_clear_secret, hosts::first_hosts};
 use crate::{
     backend::{
         AppliedCatalog, ApplyEffect, BackendError, Caller, CatalogBackend, CatalogChange, CatalogOptions,
@@ -95,6 +95,8 @@ impl CatalogBackend for ServerBackend {
     ) -> BoxFuture<'_, Result<CatalogPreview, BackendError>> {
         Box::pin(async move {
             self.check_nodes_can_read(&document)?;
+            self.mark_catalog(&mut document);
+            let keeps_plain = compat::keeps_plain_rows(self.read_model.snapshot().records(), &document.catalog);
             let keyring = self.keys.for_comparing().await?;
             keyring.seal(&mut document);
             let update = CatalogUpdate {
@@ -104,8 +106,10 @@ impl CatalogBackend for ServerBackend {
                 stamp: &Stamp::default(),
             };
             let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), update)?;
-            let listing =
-                self.list(document.clone(), &keyring).await.map_err(|error| BackendError::Unreadable(error.0))?;
+            let listing = self
+                .list(document.clone(), &keyring, keeps_plain)
+                .await
+                .map_err(|error| BackendError::Unreadable(error.0))?;
             let snapshot = self.read_model.snapshot();
             let samples = listing.flows(snapshot.records()).take(MAX_PREVIEW_SAMPLES).map(|it| it.hidden()).collect();
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
@@ -221,6 +225,7 @@ impl CatalogBackend for ServerBackend {
 
     fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
+            self.mark_flows(specs);
             if specs.iter().any(has_clear_secret)
                 && let Ok(keyring) = self.keys.for_comparing().await
             {
@@ -255,6 +260,7 @@ impl ServerBackend {
         caller: Caller,
     ) -> Result<(ApplyEffect, Revision), BackendError> {
         self.check_nodes_can_read(&document)?;
+        self.mark_catalog(&mut document);
         self.seal(std::slice::from_mut(&mut document)).await?;
         let stamp = self.stamp(caller);
         let update = CatalogUpdate { document: &document, options, restores: None, stamp: &stamp };
@@ -290,6 +296,7 @@ impl ServerBackend {
 
     /// Returns whether applying the catalog can change existing flows in a way that the stored catalog would not.
     async fn may_change_flows(&self, mut new: CatalogDocument) -> Result<bool, BackendError> {
+        self.mark_catalog(&mut new);
         self.keys.for_comparing().await?.seal(&mut new);
         Ok(catalogs::changes_flows(self.read_model.snapshot().records(), &new))
     }

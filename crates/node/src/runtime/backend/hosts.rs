@@ -44,9 +44,10 @@ impl ServerBackend {
         &self,
         catalog: CatalogDocument,
         keyring: &Keyring,
+        keeps_plain: bool,
     ) -> Result<Listing, ListError> {
         let name = catalog.catalog.clone();
-        let mut listing = self.lister.list(catalog, keyring).await?;
+        let mut listing = self.lister.list(catalog, keyring, keeps_plain).await?;
         if listing.rows().any(|row| !row.row_hosts.is_empty()) {
             let approvals = HostApprovals::of(self.read_model.snapshot().records(), &name);
             let unknown = approvals.unknown(listing.rows());

@@ -71,7 +71,7 @@ impl ServerBackend {
         let catalog = self.read_model.snapshot().records().catalogs.get(name).cloned();
         let catalog = catalog.ok_or_else(|| BackendError::NotFound { kind: "catalog", name: name.to_string() })?;
         let (document, keyring) = (&catalog.value.document, self.keys.for_comparing().await?);
-        let listing = self.list(document.clone(), &keyring).await;
+        let listing = self.list(document.clone(), &keyring, false).await;
         let listing = listing.map_err(|error| refusal(name, &unreadable(&error.0)))?;
         let (snapshot, owner) = (self.read_model.snapshot(), Owner { catalog: name.clone(), created: catalog.created });
         let survey = Survey::of(listing, &owner, document.adopt, snapshot.records());

@@ -124,6 +124,27 @@ async fn source() -> Backups {
 }
 
 #[tokio::test]
+async fn an_import_seals_a_credential_that_the_export_has_in_plain_text() {
+    let (source, target) = (cluster("old", 900, 1).await, cluster("new", 100, 1).await);
+    let with_param = |id: &str, param: Value| {
+        json!({ "id": id, "params": { "p": param }, "source": { "tcp": { "address": "h:1" } },
+                "codec": { "lines": {} }, "sink": { "stdout": {} } })
+    };
+    let template = with_param("c.${id}", json!("${api_key}"));
+    let catalog = json!({ "catalog": "c", "from": { "file": { "path": "/rows.json" } }, "flow": template });
+    let catalog = Catalog::new(serde_json::from_value(catalog).unwrap(), None);
+    let created = source.commit(Txn::new().put("catalog/c", encode(&catalog))).await.unwrap();
+    let document = serde_json::from_value(with_param("c.1", json!({ "text": "MARKER" }))).unwrap();
+    source.put(Flow { owner: owner(created), ..Flow::new(document) }).await;
+    let export = source.export().await.unwrap();
+    target.take(&ExportView { flows: Vec::new(), ..export.clone() }, None).await.unwrap();
+    target.take(&ExportView { catalogs: Vec::new(), ..export.clone() }, None).await.unwrap();
+    assert!(!target.get::<Value>("flow/c.1").await.unwrap().to_string().contains("MARKER"));
+    assert_eq!(json!(target.flow("c.1").await.document.params["p"]), json!({ "value": "MARKER" }));
+    assert!(target.take(&export, None).await.unwrap().conflicts.is_empty());
+}
+
+#[tokio::test]
 async fn an_import_reseals_the_secrets_of_control_plane_registrations() {
     let registry = |endpoint: &str| -> ControlPlaneRegistry {
         let oauth2 = json!({

@@ -98,8 +98,8 @@ async fn the_history_a_pause_and_a_hold_survive_a_restart_and_an_import_into_ano
     prints(&old, "flow suspend -l customer=acme --hold --note migration", 0, &[]);
     let source = json!({ "tcp": { "address": upstream.address.to_string(), "hello": "AUTH {key}\n" } });
     let mut catalog = catalog(&old, source, &["acme"]);
-    // In the end, only the earlier version has a secret.
-    for (version, key) in [(1, json!({ "value": MARKER })), (2, json!("public"))] {
+    // In the end, only the earlier version has a secret, because a list is never sealed.
+    for (version, key) in [(1, json!({ "value": MARKER })), (2, json!(["public"]))] {
         catalog["flow"]["params"]["key"] = key;
         apply(&old, &catalog, &format!("--note version-{version}"));
         shows(&old, "catalogs/c", json!({ "version": version, "flows": 1, "rollout": null })).await;

@@ -53,6 +53,48 @@ async fn a_secret_in_a_url_is_redacted_when_the_upstream_echoes_it_in_an_error()
     assert_eq!(api.put(&shown).await.unwrap_err().status(), Some(422));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undeclared_credential_reaches_its_upstream_and_nothing_else() {
+    let bed = &mut Bed::with_roles(&["all"], &FeedPlan::new(1)).await;
+    let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let rows = json!([{ "feed_id": 1, "feed": "f", "code": format!("{MARKER}+1 ") }]);
+    let mut catalog = customers(bed, json!({ "file": { "path": write(bed, "rows.json", rows) } }));
+    catalog.as_object_mut().unwrap().remove("secrets");
+    catalog["flow"]["params"] = json!({ "feed": "${feed}", "c": "${code}" });
+    let url = format!("http://{}/{{feed}}?c={{c}}", upstream.local_addr().unwrap());
+    catalog["flow"]["source"] = json!({ "http": { "url": url, "headers": { "Authorization": "Bearer {c}" } } });
+    write(bed, "customers.json", &catalog);
+    says(bed, "catalog check customers.json", 0, "1 row");
+    says(bed, "apply -f customers.json", 0, "1 flow");
+
+    let mut stream = BufReader::new(timeout(TIMEOUT, upstream.accept()).await.unwrap().unwrap().0);
+    let mut request_line = String::new();
+    stream.read_line(&mut request_line).await.unwrap();
+    assert_eq!(request_line, format!("GET /f?c={MARKER}%2B1%20 HTTP/1.1\r\n"));
+    let rejection = format!("HTTP/1.1 403 No\r\ncontent-length: {}\r\n\r\n{request_line}", request_line.len());
+    stream.write_all(rejection.as_bytes()).await.unwrap();
+    let api = bed.api();
+    let is_reported = async || api.flow("c.1").await.unwrap()["last_error"].is_object();
+    until("the upstream's rejection is reported", TIMEOUT, is_reported).await;
+
+    catalog["flow"]["source"]["http"]["headers"]["X-Api-Key"] = json!(MARKER);
+    write(bed, "customers.json", &catalog);
+    let mut own = bed.document(0);
+    own["source"] = json!({ "http": { "url": url.replace("?c={c}", ""), "headers": { "Cookie": MARKER } } });
+    write(bed, "own.json", &own);
+    // Each of these helpers fails if its output has the marker.
+    for line in ["apply --dry-run -f customers.json", "apply -f customers.json", "apply -f own.json", "cluster export"]
+    {
+        says(bed, line, 0, "");
+    }
+    says(bed, "apply -f customers.json", 0, "unchanged");
+    says(bed, "apply --dry-run -f own.json", 0, "1 unchanged");
+    says(bed, "catalog history customers", 0, "applied version 2");
+    let flow = becomes(bed, "/v1/flows/c.1", json!({ "id": "c.1" })).await;
+    assert_eq!(flow["spec"]["params"], json!({ "feed": { "text": "f" }, "c": { "sealed": "***" } }));
+    assert_sealed(bed);
+}
+
 /// Restarts every node with the given cluster secrets. Each node must then use them to decrypt the keys that protect
 /// the flows' secrets.
 async fn restart_with(bed: &mut Bed, secrets: &str) {

@@ -10,6 +10,7 @@ mod command_line;
     feature = "s3"
 ))]
 mod connectors;
+mod credentials;
 mod hosts;
 mod idle_flows;
 mod operator;
