@@ -27,7 +27,8 @@ impl NodeMachine {
                 Stage::Idle | Stage::Queued | Stage::Committing { .. } => None,
             });
         }
-        for order in orders.into_iter().filter(|order| order.flow.document == plain) {
+        // A pipeline keeps its first order through edits that need no restart.
+        for order in orders.into_iter().filter(|order| !order.flow.document.needs_restart(&plain)) {
             Arc::make_mut(order).flow.document = next.flow.document.clone();
         }
     }
