@@ -202,6 +202,17 @@ struct Nodes {
 pub struct Api {
     http: Client,
     address: SocketAddr,
+    tokens: Option<TokenSource>,
+}
+
+/// Returns the API token for each request, or `None` if the node needs none.
+#[derive(Clone)]
+struct TokenSource(Arc<dyn Fn() -> Option<String> + Send + Sync>);
+
+impl std::fmt::Debug for TokenSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("TokenSource")
+    }
 }
 
 impl Api {
@@ -209,7 +220,7 @@ impl Api {
     pub fn at(address: SocketAddr) -> Api {
         // Building fails only if the TLS configuration is broken, and this client does not use TLS.
         let http = plain().timeout(REQUEST_TIMEOUT).build().unwrap_or_default();
-        Api { http, address }
+        Api { http, address, tokens: None }
     }
 
     /// Returns the address of the API.
@@ -219,12 +230,20 @@ impl Api {
 
     /// Returns a client of the same API with a different request timeout.
     pub fn with_timeout(&self, timeout: Duration) -> Api {
-        Api { http: plain().timeout(timeout).build().unwrap_or_default(), ..*self }
+        Api { http: plain().timeout(timeout).build().unwrap_or_default(), ..self.clone() }
+    }
+
+    /// Returns a client of the same API that calls `token` for the API token of each request.
+    pub fn with_tokens(&self, token: impl Fn() -> Option<String> + Send + Sync + 'static) -> Api {
+        Api { tokens: Some(TokenSource(Arc::new(token))), ..self.clone() }
     }
 
     /// Sends a request. Returns the response body if the status indicates success, and an error otherwise.
     pub async fn call(&self, method: Method, path: &str, body: Option<(&str, String)>) -> Result<String, CallError> {
         let mut request = self.http.request(method, format!("http://{}{path}", self.address));
+        if let Some(token) = self.tokens.as_ref().and_then(|TokenSource(token)| token()) {
+            request = request.bearer_auth(token);
+        }
         if let Some((content_type, body)) = body {
             request = request.header(CONTENT_TYPE, content_type).body(body);
         }

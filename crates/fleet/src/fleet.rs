@@ -23,6 +23,7 @@ pub struct Fleet {
     program: PathBuf,
     dir: PathBuf,
     members: Vec<Member>,
+    token_for: fn(&NodePlan) -> Option<String>,
 }
 
 #[derive(Debug)]
@@ -37,7 +38,13 @@ impl Fleet {
     /// Creates a fleet without any nodes. `dir` must already exist.
     pub fn new(program: &Path, dir: &Path) -> Fleet {
         raise_limit();
-        Fleet { program: program.into(), dir: dir.into(), members: Vec::new() }
+        Fleet { program: program.into(), dir: dir.into(), members: Vec::new(), token_for: |_| None }
+    }
+
+    /// Makes the client of each node send the API token that `token_for` returns for the node's plan.
+    #[must_use]
+    pub fn with_tokens(self, token_for: fn(&NodePlan) -> Option<String>) -> Fleet {
+        Fleet { token_for, ..self }
     }
 
     /// Configures another node, which will join the first one, and returns its index without starting it. `extra` holds
@@ -116,6 +123,8 @@ impl Fleet {
         member.process = None;
         member.process = Some(member.plan.start()?);
         member.frozen = false;
+        let (plan, token_for) = (member.plan.clone(), self.token_for);
+        member.api = member.api.with_tokens(move || token_for(&plan));
         Ok(())
     }
 
