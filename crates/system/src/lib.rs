@@ -12,5 +12,6 @@ pub mod pem;
 pub mod random;
 pub mod secret;
 pub mod signals;
+pub mod socket_owner;
 pub mod stderr;
 pub mod tls;
