@@ -44,6 +44,7 @@ pub(crate) fn store_key(data: &[u8]) {
         KeyKind::Sync(name) => keys::sync(&name),
         KeyKind::Sealing => keys::SEALING.into(),
         KeyKind::Holds => keys::HOLDS.into(),
+        KeyKind::Revocations => keys::REVOCATIONS.into(),
         KeyKind::Gateway(name) => keys::gateway(&name),
     };
     assert_eq!(written.as_ref(), text);

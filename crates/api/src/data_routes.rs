@@ -46,7 +46,7 @@ pub(crate) fn between_nodes(settings: &ApiSettings) -> Router {
         .route(&format!("{PARCELS_PATH}{{holder}}"), post(parcels::receive).with_state(settings.parcels.clone()))
         .route(internal_paths::COMMITS_PATH, post(parcels::follow).with_state(settings.parcels.clone()))
         .route(internal_paths::USAGE_PATH, post(gateway_usage::receive).with_state(settings.outlets.clone()))
-        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
+        .route_layer(middleware::from_fn_with_state(settings.trusts_loopback(), guard::check_origin));
     let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
     Router::new()
         .route(&format!("{INLETS_PATH}{{id}}"), inlet)

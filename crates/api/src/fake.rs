@@ -49,7 +49,9 @@ pub(crate) fn settings() -> ApiSettings {
     ApiSettings {
         stop_timeout: Duration::from_millis(50),
         loopback_only: true,
+        insecure: false,
         identity: None,
+        store_view: None,
         directors: Default::default(),
         inlets: Default::default(),
         outlets: Default::default(),

@@ -31,13 +31,13 @@ pub async fn buffer_small_body(request: Request, next: Next) -> Response {
 /// rebinding (detected by the `Host` header) or with a cross-origin request (detected by the `Origin` header).
 pub async fn check_origin(State(loopback_only): State<bool>, request: Request, next: Next) -> Response {
     let requested_host = host(&request);
-    if loopback_only && requested_host.as_deref().is_some_and(|host| !is_loopback(host)) {
+    if loopback_only && has_foreign_host(&request) {
         let detail = format!(
             "this API listens on a loopback address and does not accept the host name {:?}",
             requested_host.unwrap_or_default()
         );
         return Problem::new(StatusCode::FORBIDDEN, "host_not_allowed", detail)
-            .hint("use 127.0.0.1 or localhost in the URL")
+            .hint("use 127.0.0.1 or localhost in the URL; a reverse proxy needs a server that requires credentials")
             .into_response();
     }
     if is_mutating(request.method()) && is_cross_origin(request.headers(), requested_host.as_deref()) {
@@ -78,12 +78,30 @@ fn host(request: &Request) -> Option<String> {
     header.or_else(|| request.uri().authority().map(|a| a.as_str())).map(str::to_owned)
 }
 
+/// Returns whether the request names a host other than this machine's loopback interface.
+pub(crate) fn has_foreign_host(request: &Request) -> bool {
+    host(request).is_some_and(|host| !is_loopback(&host))
+}
+
+/// Describes the evidence that a proxy has forwarded the request, if there is any.
+pub(crate) fn sign_of_proxy(request: &Request) -> Option<String> {
+    const PREFIXES: [&str; 4] = ["forwarded", "x-forwarded", "x-original-", "x-envoy-"];
+    const NAMES: [&str; 7] =
+        ["via", "x-real-ip", "x-client-ip", "true-client-ip", "cf-connecting-ip", "fastly-client-ip", "cdn-loop"];
+    let is_of_proxy = |name: &&str| NAMES.contains(name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    match request.headers().keys().map(|name| name.as_str()).find(is_of_proxy) {
+        Some(name) => Some(format!("it has the header {name}")),
+        // A plain `proxy_pass` adds no header.
+        None => (request.version() == Version::HTTP_10).then(|| "it uses HTTP/1.0, as nginx does".to_owned()),
+    }
+}
+
 fn is_loopback(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
         None => host.split(':').next().unwrap_or_default(),
     };
-    name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    tenure_identity::http::is_loopback(name)
 }
 
 fn is_cross_origin(headers: &HeaderMap, host: Option<&str>) -> bool {

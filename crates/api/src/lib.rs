@@ -46,11 +46,13 @@ mod rejected;
 mod rejected_flows;
 pub mod relay;
 pub mod request;
+mod revocations;
 mod rewinds;
 mod rollouts;
 mod seek;
 pub mod serve;
 mod settings;
+pub mod store_view;
 mod stream;
 mod tail;
 pub mod trial_runner;
@@ -67,14 +69,13 @@ use std::{
 use axum::{
     Router,
     extract::{Request, State},
-    http::Method,
+    http::{Method, StatusCode},
     middleware,
     response::{IntoResponse, Response},
     routing::get,
 };
 use idempotency::ResponseCache;
 use listener::{ApiListener, ConnectionInfo};
-use readiness::NodeHealth;
 use relay::Relay;
 pub use settings::ApiSettings;
 use tenure_node::backend::Backend;
@@ -109,7 +110,7 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
     let listener = ApiListener::on(listener, settings.stop_timeout, identity)?;
     let inner_router = Arc::new(OnceLock::new());
-    let state = (Arc::clone(&inner_router), settings.health.clone());
+    let state = (Arc::clone(&inner_router), Arc::new(settings.clone()));
     let waiting =
         Router::new().fallback(dispatch).layer(middleware::from_fn(guard::buffer_small_body)).with_state(state);
     let install_router = async {
@@ -127,9 +128,10 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
 }
 
 async fn dispatch(
-    State((inner_router, node)): State<(Arc<OnceLock<Router>>, NodeHealth)>,
+    State((inner_router, settings)): State<(Arc<OnceLock<Router>>, Arc<ApiSettings>)>,
     request: Request,
 ) -> Response {
+    let node = &settings.health;
     match inner_router.get() {
         Some(router) if request.method() == Method::POST && request.uri().path().starts_with("/data/") => {
             let (stays_open, open) = (node.requests.note_request(), node.requests.open());
@@ -139,9 +141,21 @@ async fn dispatch(
             };
             if stays_open { response } else { closing(response) }
         }
-        Some(router) => route(router, request).await,
+        Some(router) if request.uri().path() != "/readyz" => route(router, request).await,
         None if request.uri().path() == "/healthz" => health::alive().await.into_response(),
-        None => node.not_in_a_cluster().into_response(),
+        // The reason why a node is not ready can name flows, variables and databases.
+        router => {
+            let is_operator = access::is_operator(&settings, &request);
+            let response = match router {
+                Some(router) => route(router, request).await,
+                None => node.not_in_a_cluster().into_response(),
+            };
+            if response.status() != StatusCode::SERVICE_UNAVAILABLE || is_operator.await {
+                response
+            } else {
+                readiness::without_reason().into_response()
+            }
+        }
     }
 }
 
@@ -151,7 +165,7 @@ async fn route(router: &Router, request: Request) -> Response {
 
 /// Returns the router for a server's API.
 pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
-    let (loopback_only, access_settings) = (settings.loopback_only, settings.clone());
+    let (trusts_loopback, access_settings) = (settings.trusts_loopback(), settings.clone());
     let mark_prefix = format!("{}:{:08x}:", backend.me(), getrandom::u32().unwrap_or_default());
     let data = data_routes::public(Arc::clone(&backend), &settings).merge(data_routes::between_nodes(&settings));
     let (request_counters, event_keys) = (RequestCounters::default(), Keyring::random());
@@ -169,7 +183,7 @@ pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
         .layer(middleware::from_fn_with_state(app.clone(), health::count))
         .layer(middleware::from_fn(guard::body_length))
         .layer(middleware::from_fn_with_state(access_settings, access::require_token))
-        .layer(middleware::from_fn_with_state(loopback_only, guard::check_origin))
+        .layer(middleware::from_fn_with_state(trusts_loopback, guard::check_origin))
         .with_state(app)
         .merge(data)
 }

@@ -12,7 +12,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use crate::{
     app::Shared, backup, bulk, catalogs, cluster, flows, gaps, health, holds, lifecycle, locate, nodes, rejected,
-    rejected_flows, rollouts, seek, stream, tail,
+    rejected_flows, revocations, rollouts, seek, stream, tail,
 };
 
 /// Returns the complete OpenAPI document.
@@ -143,6 +143,8 @@ pub(crate) fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(backup::import))
         .routes(routes!(backup::acknowledge))
         .routes(routes!(backup::discard))
+        .routes(routes!(revocations::list))
+        .routes(routes!(revocations::revoke, revocations::reinstate))
         .routes(routes!(cluster::plan))
         .routes(routes!(locate::locate))
         .routes(routes!(stream::events))

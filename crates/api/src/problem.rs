@@ -164,6 +164,7 @@ impl From<BackendError> for Problem {
                     "member" => "tenure cluster members",
                     "unreadable record" => "tenure cluster status",
                     "catalog" => "tenure catalog ls",
+                    "revocation" => "tenure token --revoked",
                     _ => "tenure flow ls",
                 };
                 Problem::new(StatusCode::NOT_FOUND, &format!("{}_not_found", what.replace(' ', "_")), detail)

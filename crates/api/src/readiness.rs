@@ -95,6 +95,11 @@ pub(crate) fn own_fault(Failure { flow, reason, .. }: &Failure) -> String {
     )
 }
 
+/// Returns the error for a caller who may not see why the node is not ready.
+pub(crate) fn without_reason() -> Problem {
+    not_ready("this node is not ready").hint("to see the reason, run `tenure health --ready` on the node")
+}
+
 fn not_ready(why: &str) -> Problem {
     Problem::retry_later("not_ready", printable(why).into_owned())
 }

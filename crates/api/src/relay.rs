@@ -8,7 +8,7 @@ use axum::{
     Json, Router,
     body::Body,
     extract::{Request, State},
-    http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header},
+    http::{HeaderMap, Method, StatusCode, Uri, header},
     middleware,
     response::{IntoResponse, Response},
     routing::{any, get},
@@ -39,7 +39,7 @@ use crate::{
     problem::{MAYBE_CHANGED, Problem, unknown_path},
     readiness::{NodeHealth, ReadyQuery},
     request,
-    request::without_hop_by_hop,
+    request::{RELAYED_HEADER, without_hop_by_hop},
     views::{FlowView, LocateView},
 };
 
@@ -69,8 +69,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for a server to respond to a change. It is long because a change may wait for a flow to stop, or for
 /// the ten thousand commits of a bulk apply.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The header that marks a relayed request, so that it is never relayed in a loop.
-const RELAYED_HEADER: HeaderName = HeaderName::from_static("tenure-relayed");
 
 impl Relay {
     /// Creates a relay that calls `servers` on every request to get the current addresses.
@@ -100,7 +98,7 @@ pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
         .fallback(unknown_path)
         .layer(middleware::from_fn(guard::body_length))
         .layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
-        .layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin))
+        .layer(middleware::from_fn_with_state(settings.trusts_loopback(), guard::check_origin))
         .with_state(Arc::new(relay))
         .merge(data_routes::between_nodes(settings))
 }

@@ -201,6 +201,9 @@ impl BodyReader {
     }
 }
 
+/// The header that marks a relayed request, so that it is never relayed in a loop.
+pub(crate) const RELAYED_HEADER: &str = "tenure-relayed";
+
 /// Returns whether `path` is that of [`tail`].
 pub(crate) fn is_tail(path: &str) -> bool {
     path.strip_prefix("/v1/flows/").is_some_and(|rest| rest.ends_with("/tail"))

@@ -9,19 +9,24 @@ use tenure_pipeline::outlets::Outlets;
 use tenure_sources::ingest::Inlets;
 use tokio::sync::watch;
 
-use crate::{archives::Archives, parcels::ParcelInbox, readiness::NodeHealth, views::DirectorsView};
+use crate::{
+    archives::Archives, parcels::ParcelInbox, readiness::NodeHealth, store_view::StoreView, views::DirectorsView,
+};
 
 /// The settings and shared handles that the API is started with.
 #[derive(Clone, Debug)]
 pub struct ApiSettings {
     /// Maximum time that suspend, terminate and delete wait for the flow to stop: twice the session TTL.
     pub stop_timeout: Duration,
-    /// Whether the API is bound to a loopback address. If so, it serves only requests whose `Host` is a loopback host,
-    /// so that a web page cannot reach it through DNS rebinding.
+    /// Whether the API is bound to a loopback address, where it serves plain HTTP.
     pub loopback_only: bool,
-    /// The identity derived from the cluster secret, if there is one. Unless the API is bound to loopback, callers must
-    /// present an API token signed with that secret.
+    /// Whether `--insecure` is set, so that a request over plain HTTP needs no API token.
+    pub insecure: bool,
+    /// The identity derived from the cluster secret, if there is one. Callers must present an API token signed with
+    /// that secret.
     pub identity: Option<Arc<Identity>>,
+    /// The records that decide which requests are accepted. `None` for a director, which has no store.
+    pub store_view: Option<StoreView>,
     /// The directors to which this node sends its advertisements.
     pub directors: watch::Sender<DirectorsView>,
     /// The flows with an `ingest` source that run on this node.
@@ -48,7 +53,9 @@ impl ApiSettings {
         ApiSettings {
             stop_timeout: config.timing.ttl * 2,
             loopback_only: config.api_is_loopback(),
+            insecure: config.insecure,
             identity,
+            store_view: Some(StoreView::default()),
             directors: Default::default(),
             inlets: Default::default(),
             outlets: Default::default(),
@@ -59,5 +66,11 @@ impl ApiSettings {
             health: Default::default(),
             metric_labels: config.metric_labels.clone(),
         }
+    }
+
+    /// Whether the API needs no token and relies on its loopback address. It then serves only requests whose `Host` is
+    /// a loopback host, so that a web page cannot reach it through DNS rebinding.
+    pub fn trusts_loopback(&self) -> bool {
+        self.loopback_only && (self.identity.is_none() || self.insecure)
     }
 }

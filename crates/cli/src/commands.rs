@@ -2,6 +2,7 @@
 //! public HTTP API or work offline. `verify` also queries the sinks.
 
 mod apply;
+mod authentication;
 mod backlog;
 mod backup;
 mod catalog;
@@ -161,7 +162,7 @@ enum Command {
     /// Show which flows would move and why, without changing anything.
     #[command(after_help = plan::EXAMPLES)]
     Plan(plan::Compare),
-    /// Create an API token for calling the cluster from other machines.
+    /// Create or revoke API tokens.
     #[command(after_help = token::EXAMPLES)]
     Token(token::Token),
     /// Serve a remote cluster's API and dashboard on this machine, adding the API token to each request.
@@ -224,7 +225,7 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Node(node) => done(with_client(&options, async |client| node.run(client).await)),
         Command::Cluster(cluster) => done(with_client(&options, async |client| cluster.run(client).await)),
         Command::Director(director) => director.run(&options),
-        Command::Token(token) => done(token.run()),
+        Command::Token(token) => done(token.run(&options)),
         Command::Proxy(proxy) => done(runtime()?.block_on(proxy.run(&options))),
         Command::Health(health) => done(with_client(&options, async |client| health.run(client).await)),
         Command::Plan(compare) if compare.is_requested() => done(compare.run(&options)),

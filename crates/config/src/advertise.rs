@@ -63,7 +63,7 @@ pub struct AdvertiseConfig {
     pub ad: Ad,
     /// The URLs of directors, or of documents that list directors. Never empty.
     pub directors: Vec<BaseUrl>,
-    /// The API token for directors at `https://` URLs.
+    /// The API token for directors that have a secret.
     pub token: Option<String>,
     /// The service's health check.
     pub health: ServiceCheck,

@@ -1,7 +1,7 @@
 //! Decides which releases may be part of a cluster.
 //!
-//! A node is refused if it is older than [`Release::PREVIOUS`], or if it cannot read a stored flow or catalog. Such a
-//! node cannot know that it is too old, so the newer nodes enforce the rule:
+//! A node is refused if it is older than [`Release::PREVIOUS`], or if it cannot read a stored flow, catalog or
+//! revocation. Such a node cannot know that it is too old, so the newer nodes enforce the rule:
 //!
 //! - A server rejects the node's connections. The node then gets no session, so it is never ready and runs no flows.
 //! - A node can still have a session, for example because it was there first. It is then reported, and the other
@@ -13,8 +13,11 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use tenure_document::{id::NodeName, moment::Moment, release::Release};
 
-use crate::cluster_state::{ClusterState, CoordinatorRecord, Stored};
 pub use crate::store_entry::self_check::RefusedNode;
+use crate::{
+    cluster_state::{ClusterState, CoordinatorRecord, Stored},
+    store_entry::revocations,
+};
 
 /// How long a refused node is reported after its last connection attempt. A refused node retries about once a second.
 const REPORT_PERIOD: Duration = Duration::from_secs(15);
@@ -27,6 +30,8 @@ const MAX_REPORTED_NODES: usize = 8;
 pub enum Refusal {
     /// The release is older than [`Release::PREVIOUS`].
     TooOld,
+    /// The release would accept the API tokens that have been revoked.
+    Revocations,
     /// The release cannot read stored documents.
     Documents {
         /// Names a document that needs the newest release, such as `flow acme`.
@@ -48,6 +53,9 @@ pub fn refusal(state: &ClusterState, release: Release) -> Option<Refusal> {
     }
     if release < Release::PREVIOUS {
         return is_too_old(release).then_some(Refusal::TooOld);
+    }
+    if state.revocations.is_some() && release < revocations::compat::SINCE {
+        return Some(Refusal::Revocations);
     }
     let flows = state.flows.iter().map(|(id, it)| (it.value.needs_release, "flow", id.as_str()));
     let catalogs = state.catalogs.iter().map(|(name, it)| (it.value.needs_release, "catalog", name.as_str()));
@@ -129,6 +137,12 @@ impl fmt::Display for Refusal {
             Refusal::TooOld => {
                 write!(f, "cannot share a cluster with release {}; {}", Release::current(), upgrade_path())
             }
+            Refusal::Revocations => write!(
+                f,
+                "is refused: it would accept revoked API tokens; run release {} on that node, or first rotate the \
+                 cluster secret and run `tenure token NAME --reinstate` for each name in `tenure token --revoked`",
+                Release::current()
+            ),
             Refusal::Documents { example, needs, others } => {
                 write!(f, "is refused: {example} needs release {needs}")?;
                 if *others > 0 {

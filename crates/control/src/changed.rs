@@ -36,6 +36,7 @@ impl Changed {
                 | Fact::Sync(..)
                 | Fact::Sealing(_)
                 | Fact::Holds(_)
+                | Fact::Revocations(_)
                 | Fact::Gateway(..),
             )
             | WatchEvent::Begin

@@ -18,6 +18,7 @@ use crate::{
         Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord,
         catalog::{Catalog, CatalogSync, Owner},
         holds::Holds,
+        revocations::Revocations,
         transfer::GatewayRecord,
     },
 };
@@ -69,6 +70,8 @@ pub enum Fact {
     Sealing(Option<Stored<SealingRecord>>),
     /// The labels whose new flows are suspended.
     Holds(Option<Stored<Holds>>),
+    /// The revoked API tokens.
+    Revocations(Option<Stored<Revocations>>),
     /// The registration of a server's gateway for pull transfers.
     Gateway(NodeName, Option<Stored<GatewayRecord>>),
     /// An entry of one of the other kinds that this node cannot decode.
@@ -101,6 +104,8 @@ pub struct ClusterState {
     pub sealing: Option<Stored<SealingRecord>>,
     /// The labels whose new flows are suspended.
     pub holds: Option<Stored<Holds>>,
+    /// The revoked API tokens.
+    pub revocations: Option<Stored<Revocations>>,
     /// The servers whose gateways may be serving pull transfers.
     pub gateways: BTreeMap<NodeName, Stored<GatewayRecord>>,
     /// The entries that this node cannot decode.
@@ -177,6 +182,7 @@ impl Absorb for ClusterState {
             Fact::Sync(name, now) => insert_or_remove(&mut self.syncs, name, now.map(|sync| *sync)),
             Fact::Sealing(now) => self.sealing = now,
             Fact::Holds(now) => self.holds = now,
+            Fact::Revocations(now) => self.revocations = now,
             Fact::Gateway(name, now) => insert_or_remove(&mut self.gateways, name, now),
             Fact::Unreadable(record) => {
                 self.absorb(record.absence.clone());
@@ -229,6 +235,7 @@ impl Fact {
             Fact::Sync(name, now) => ("sync", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Sealing(now) => ("sealing", "", now.as_ref().map(|s| s.modified)),
             Fact::Holds(now) => ("holds", "", now.as_ref().map(|s| s.modified)),
+            Fact::Revocations(now) => ("revocations", "", now.as_ref().map(|s| s.modified)),
             Fact::Gateway(name, now) => ("gateway", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Unreadable(record) => ("unreadable", record.key.as_str(), Some(record.modified)),
         }

@@ -12,6 +12,7 @@ mod needed_release;
 pub(crate) mod rollout;
 pub(crate) mod harm;
 mod refresh_token;
+pub mod revocations;
 mod row_hosts;
 pub(crate) mod self_check;
 pub(crate) mod transfer;

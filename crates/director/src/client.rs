@@ -60,7 +60,7 @@ impl DirectorClient {
     ) -> Result<DirectorClient, StartError> {
         let clients =
             NeighbourClients::new(config.name.as_str(), identity).map_err(|error| StartError(error.to_string()))?;
-        let access = Access::new(role, config.name.as_str().replace('.', "-"), String::new());
+        let access = Access::internal(role, config.name.as_str());
         Ok(DirectorClient::Member { clients, access, needs_tls: role == AccessRole::Director && config.is_protected() })
     }
 
@@ -113,8 +113,10 @@ impl DirectorClient {
             }
             DirectorClient::Service { http, token } => {
                 let request = http.request(method, format!("{director}{path}"));
-                // Never send the token without encryption.
-                Ok(token.iter().filter(|_| is_https).fold(request, RequestBuilder::bearer_auth))
+                Ok(token
+                    .iter()
+                    .filter(|_| http::may_carry_token(director.as_str()))
+                    .fold(request, RequestBuilder::bearer_auth))
             }
         }
     }

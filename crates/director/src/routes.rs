@@ -74,7 +74,7 @@ pub(crate) async fn serve(port: TcpListener, director: Arc<LiveDirector>, settin
         .route("/metrics", get(metrics))
         .method_not_allowed_fallback(async || unknown(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"))
         .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
-        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin))
+        .route_layer(middleware::from_fn_with_state(settings.trusts_loopback(), guard::check_origin))
         .fallback(redirect::to_service.layer(middleware::from_fn(cors::allow_any_origin)).layer(noted))
         .layer(middleware::from_fn(guard::buffer_small_body))
         .with_state(director);

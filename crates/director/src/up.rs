@@ -58,7 +58,7 @@ pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Res
     live.save().await.map_err(StartError)?;
     tokio::spawn(save_loop(Arc::clone(&live)));
 
-    let settings = ApiSettings::new(&config, identity);
+    let settings = ApiSettings { store_view: None, ..ApiSettings::new(&config, identity) };
     let requests = settings.health.requests.clone();
     let shutdown = async {
         signals.shutdown_requested().await;

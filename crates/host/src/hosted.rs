@@ -376,6 +376,9 @@ impl Startup<'_> {
         let running = builder.start(|context| self.connectors(context, holder));
         settings.archives.connect(running.connectors().clone());
         settings.parcels.connect(running.parcel_receiver());
+        if let (Some(view), Some(_)) = (&settings.store_view, &settings.identity) {
+            view.connect(running.follow_access_records(settings.loopback_only));
+        }
         Ok((running, neighbourhood))
     }
 

@@ -1,4 +1,5 @@
-//! API tokens. They are signed rather than stored, so every node can verify them, even without a quorum.
+//! API tokens. They are signed rather than stored. A token states when it was created, so that a revocation can
+//! cover the existing tokens of a name without covering their replacement.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +22,8 @@ use crate::{
 const TOKEN_PREFIX: &str = "tenure1";
 /// The role in a read-only token with labels.
 const LABELLED_ROLE: &str = "labelled";
+/// Takes the place of the creation time in an [internal](Origin::Internal) token.
+const INTERNAL_MARK: &str = "own";
 const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The permissions that an API token grants.
@@ -36,6 +39,28 @@ pub enum AccessRole {
     Director,
 }
 
+/// Where an API token comes from, which decides whether a revocation covers it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Origin {
+    /// The token states no creation time, so every revocation of its name covers it.
+    Undated,
+    /// `tenure token` created the token at this time, in Unix milliseconds.
+    CreatedAt(i64),
+    /// A process that has the cluster secret signed the token for its own request. No revocation covers it.
+    Internal,
+}
+
+impl Origin {
+    /// Returns the creation time to compare with a revocation, or `None` if the token cannot be revoked.
+    pub fn revocable_since(self) -> Option<i64> {
+        match self {
+            Origin::Undated => Some(i64::MIN),
+            Origin::CreatedAt(unix_ms) => Some(unix_ms),
+            Origin::Internal => None,
+        }
+    }
+}
+
 /// The identity and permissions of an API caller, as stated in its token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Access {
@@ -47,6 +72,8 @@ pub struct Access {
     pub until: String,
     /// If not empty, the caller may only read, and sees only the flows that have all of these labels.
     pub labels: BTreeMap<String, String>,
+    /// Where the token comes from.
+    pub origin: Origin,
 }
 
 /// Limits warnings about expiring API tokens to one per token name and day.
@@ -88,6 +115,11 @@ pub fn day(ahead: u64) -> String {
     format!("{:04}{:02}{:02}", then.year(), then.month() as u8, then.day())
 }
 
+/// Returns the wall clock in Unix milliseconds.
+pub fn unix_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as i64)
+}
+
 /// Returns whether `name` is a valid token name. Dots are not allowed, because they separate the parts of a token.
 pub fn is_name(name: &str) -> bool {
     (1..=63).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
@@ -107,7 +139,13 @@ impl AccessRole {
 impl Access {
     /// Returns the permissions of a role, for all flows.
     pub fn new(role: AccessRole, name: String, until: String) -> Access {
-        Access { role, name, until, labels: BTreeMap::new() }
+        Access { role, name, until, labels: BTreeMap::new(), origin: Origin::Undated }
+    }
+
+    /// Returns the permissions with which the process `name` signs its own requests. They last until the end of
+    /// tomorrow, in case the receiver's clock shows a later date.
+    pub fn internal(role: AccessRole, name: &str) -> Access {
+        Access { origin: Origin::Internal, ..Access::new(role, name.replace('.', "-"), day(1)) }
     }
 
     /// Returns the permission to advertise `service` for `paths` and all paths below them. The service and the paths
@@ -128,7 +166,13 @@ impl Access {
         let role = if self.labels.is_empty() { self.role.as_str() } else { LABELLED_ROLE };
         let texts = self.labels.iter().flat_map(|(key, value)| [key, value]);
         let name = texts.fold(self.name.clone(), |name, text| format!("{name}~{}", hex::encode(text)));
-        format!("{TOKEN_PREFIX}.{role}.{name}.{}", self.until)
+        // The origin follows the date within the same part, which therefore still sorts by date.
+        let origin = match self.origin {
+            Origin::Undated => String::new(),
+            Origin::CreatedAt(unix_ms) => format!("-{unix_ms}"),
+            Origin::Internal => format!("-{INTERNAL_MARK}"),
+        };
+        format!("{TOKEN_PREFIX}.{role}.{name}.{}{origin}", self.until)
     }
 
     /// Creates an API token that grants these permissions. It is signed with the first of `secrets`.
@@ -163,15 +207,21 @@ impl Access {
         first.or_else(|why| checked.find_map(Result::ok).ok_or(why))
     }
 
-    fn parse(role: &str, name: &str, until: &str) -> Option<Access> {
+    fn parse(role: &str, name: &str, dates: &str) -> Option<Access> {
+        let (until, origin) = match dates.split_once('-') {
+            None => (dates, Origin::Undated),
+            Some((until, INTERNAL_MARK)) => (until, Origin::Internal),
+            Some((until, unix_ms)) => (until, Origin::CreatedAt(unix_ms.parse().ok()?)),
+        };
+        let new = |role, name: &str| Access { origin, ..Access::new(role, name.to_owned(), until.to_owned()) };
         if role != LABELLED_ROLE {
             let mut roles =
                 [AccessRole::Read, AccessRole::Admin, AccessRole::Advertise, AccessRole::Director].into_iter();
-            return Some(Access::new(roles.find(|known| known.as_str() == role)?, name.to_owned(), until.to_owned()));
+            return Some(new(roles.find(|known| known.as_str() == role)?, name));
         }
         let (name, labels) = name.split_once('~')?;
         let mut texts = labels.split('~').map(|text| String::from_utf8(hex::decode(text).ok()?).ok());
-        let mut access = Access::new(AccessRole::Read, name.to_owned(), until.to_owned());
+        let mut access = new(AccessRole::Read, name);
         while let Some(key) = texts.next() {
             access.labels.insert(key?, texts.next()??);
         }
@@ -180,8 +230,8 @@ impl Access {
 
     fn check_one(token: &str, secrets: &Secrets, today: &str) -> Result<Access, InvalidToken> {
         let parts: Vec<&str> = token.trim().split('.').collect();
-        let [TOKEN_PREFIX, role, name, until, signature, _] = parts[..] else { return Err(InvalidToken::Malformed) };
-        let (Some(access), Some(signature)) = (Access::parse(role, name, until), hex::decode(signature).ok()) else {
+        let [TOKEN_PREFIX, role, name, dates, signature, _] = parts[..] else { return Err(InvalidToken::Malformed) };
+        let (Some(access), Some(signature)) = (Access::parse(role, name, dates), hex::decode(signature).ok()) else {
             return Err(InvalidToken::Malformed);
         };
         let payload = access.payload();
@@ -189,7 +239,7 @@ impl Access {
         if !secrets.iter().any(ours) {
             return Err(InvalidToken::Foreign);
         }
-        if until < today { Err(InvalidToken::Expired(until.to_owned())) } else { Ok(access) }
+        if *access.until < *today { Err(InvalidToken::Expired(access.until)) } else { Ok(access) }
     }
 }
 
@@ -251,6 +301,17 @@ mod tests {
         }
         for text in ["", "tenure1", "tenure1.read.ci.20270131.x.y", &token[1..]] {
             assert_eq!(Access::check(text, &secrets(OLD), "20270101"), Err(InvalidToken::Malformed), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_origin_of_a_token_can_be_neither_changed_nor_removed() {
+        let dated = Access { origin: Origin::CreatedAt(17), ..access() };
+        let token = dated.token(&secrets(OLD)).unwrap();
+        let check = |token: &str| Access::check(token, &secrets(OLD), "20270131");
+        assert_eq!(check(&token), Ok(dated));
+        for other in [".", "-18.", "-own."] {
+            assert_eq!(check(&token.replace("-17.", other)), Err(InvalidToken::Foreign), "{other}");
         }
     }
 

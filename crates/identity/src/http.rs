@@ -1,9 +1,14 @@
 //! HTTP clients with the TLS settings that a cluster needs.
 
-use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
-use reqwest::{Client, ClientBuilder, Method, RequestBuilder, redirect::Policy};
+use reqwest::{Client, ClientBuilder, Method, RequestBuilder, Url, redirect::Policy};
 use rustls::ClientConfig;
 use tenure_aws::{Environment, Provider};
 
@@ -57,6 +62,17 @@ pub fn is_invalid_certificate(error: &(dyn Error + 'static)) -> bool {
         || error.source().is_some_and(is_invalid_certificate)
 }
 
+/// Returns whether a request to `url` may carry an API token, because it is encrypted or stays on this machine.
+pub fn may_carry_token(url: &str) -> bool {
+    Url::parse(url).is_ok_and(|url| url.scheme() == "https" || url.host_str().is_some_and(is_loopback))
+}
+
+/// Returns whether the host of a URL, without its port, is this machine's loopback interface.
+pub fn is_loopback(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost")
+        || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
 /// Returns the URL schemes to try for the node API at `addr` (`host:port`), in order of preference. A loopback address
 /// uses plain HTTP.
 ///
@@ -97,8 +113,8 @@ impl NeighbourClients {
         schemes(self.identity.as_deref(), addr).iter().map(move |scheme| format!("{scheme}://{addr}"))
     }
 
-    /// Builds a request to the node whose base URL is `server`. Over HTTPS it is authenticated as `caller`, or as this
-    /// node if `caller` is `None`.
+    /// Builds a request to the node whose base URL is `server`. Over HTTPS and on loopback, it is authenticated as
+    /// `caller`, or as this node if `caller` is `None`.
     ///
     /// # Errors
     /// Fails only if the token or the TLS client cannot be created, which is not expected.
@@ -111,15 +127,15 @@ impl NeighbourClients {
     ) -> Result<RequestBuilder, IdentityError> {
         let url = format!("{server}{path}");
         // A server that needs no token must still learn that the caller may see only some flows.
-        let needs_token = server.starts_with("https:") || caller.is_some_and(|caller| !caller.labels.is_empty());
+        let needs_token = may_carry_token(server) || caller.is_some_and(|caller| !caller.labels.is_empty());
         let Some(identity) = self.identity.as_ref().filter(|_| needs_token) else {
             return Ok(self.plain.request(method, url));
         };
         let known = identity.now();
-        // This node signs the API token itself. The token stays valid until tomorrow, in case the receiving node's
-        // clock shows a later date.
-        let own = || Access::new(AccessRole::Admin, self.node.replace('.', "-"), String::new());
-        let access = Access { until: access::day(1), ..caller.cloned().unwrap_or_else(own) };
+        // This node signs the API token itself. The token stays valid at least until tomorrow, in case the receiving
+        // node's clock shows a later date.
+        let mut access = caller.cloned().unwrap_or_else(|| Access::internal(AccessRole::Admin, &self.node));
+        access.until = access.until.max(access::day(1));
         let tokens = access.tokens(&known.secrets)?;
         Ok(self.client(known)?.request(method, url).bearer_auth(tokens))
     }
@@ -155,6 +171,16 @@ mod tests {
             (Some(&*closed), "127.0.0.1:7070", &["http"]),
         ] {
             assert_eq!(schemes(identity, addr), known, "{addr}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_sent_without_tls_only_to_this_machine() {
+        for url in ["https://10.0.0.1:7070", "http://127.0.0.2:7070", "http://[::1]:7070", "http://localhost"] {
+            assert!(may_carry_token(url), "{url}");
+        }
+        for url in ["http://10.0.0.1:7070", "http://127.0.0.1.example.org", "http://localhost@example.org"] {
+            assert!(!may_carry_token(url), "{url}");
         }
     }
 

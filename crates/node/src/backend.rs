@@ -11,6 +11,7 @@ pub mod labels;
 mod position;
 mod prune;
 mod rollback;
+pub mod tokens;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,7 +48,7 @@ use tenure_flow_rules::gap::AcknowledgedLoss;
 use tenure_flow_rules::gap::BackfillRequest;
 use tenure_flow_rules::scope::PositionChange;
 
-use self::{backup::BackupBackend, labels::LabelSelector};
+use self::{backup::BackupBackend, labels::LabelSelector, tokens::RevocationBackend};
 pub use self::{
     condition::{IfMatch, Tags},
     position::{backfill_request, check_replay, check_seek, position_change},
@@ -118,6 +119,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the export and import operations. Fails if this backend has no store.
     fn backups(&self) -> Result<&dyn BackupBackend, BackendError> {
         Err(BackendError::WrongState("this server has no store to export or import".to_owned()))
+    }
+
+    /// Returns the operations on revoked API tokens. Fails if this backend has no store.
+    fn revocations(&self) -> Result<&dyn RevocationBackend, BackendError> {
+        Err(BackendError::WrongState("this server has no store for revoked API tokens".to_owned()))
     }
 }
 
@@ -506,7 +512,7 @@ pub struct UndecryptableSecret;
 pub enum BackendError {
     /// There is no such flow, node or member. Nothing was changed.
     NotFound {
-        /// The kind of object: `flow`, `node`, `member`, `catalog` or `unreadable record`.
+        /// The kind of object: `flow`, `node`, `member`, `catalog`, `revocation` or `unreadable record`.
         kind: &'static str,
         /// The name that was requested.
         name: String,

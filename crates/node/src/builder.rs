@@ -33,10 +33,12 @@ use tokio::sync::{mpsc, watch};
 
 use crate::runtime::refresh_tokens::FlowRefreshTokens;
 use crate::{
+    backend::tokens::AccessBackend,
     parcels::{ParcelReceiver, ParcelTransport},
     read_model::ReadModel,
     records::{decode_watch, keys::NODES, sealing::WrappingKeys},
     runtime::{
+        access_records::AccessRecords,
         announcer::Announcer,
         backend::ServerBackend,
         catalogs,
@@ -377,6 +379,13 @@ impl RunningNode {
     /// Creates a watch on the store entries with these prefixes. `what` describes the entries in the log.
     pub fn watcher(&self, what: &'static str, prefixes: Vec<Key>) -> Watcher {
         Watcher::new(what, self.control.clone(), Arc::clone(&self.store), prefixes, self.node.committed())
+    }
+
+    /// Starts to track the records that decide which API requests this node accepts. `is_loopback` states whether the
+    /// API listens on a loopback address.
+    pub fn follow_access_records(&self, is_loopback: bool) -> Arc<dyn AccessBackend> {
+        let watcher = self.watcher("the revoked API tokens", AccessRecords::prefixes(is_loopback));
+        AccessRecords::follow(watcher, self.control.clone(), Arc::clone(&self.store))
     }
 
     /// On a server, starts the task that keeps flows in sync with their catalogs. `broadcast` sends a catalog's status

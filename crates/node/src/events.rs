@@ -239,7 +239,12 @@ impl Event {
                 let event = now.value.events.last().filter(|it| before.value.events.last() != Some(it))?;
                 Some(Event::catalog_changed(name, &event.action, now.modified))
             }
-            Fact::Cluster(_) | Fact::Sealing(_) | Fact::Holds(_) | Fact::Gateway(..) | Fact::Unreadable(_) => None,
+            Fact::Cluster(_)
+            | Fact::Sealing(_)
+            | Fact::Holds(_)
+            | Fact::Revocations(_)
+            | Fact::Gateway(..)
+            | Fact::Unreadable(_) => None,
         }
     }
 

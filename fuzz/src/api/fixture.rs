@@ -61,7 +61,9 @@ pub(super) fn settings() -> ApiSettings {
     ApiSettings {
         stop_timeout: Duration::from_micros(100),
         loopback_only: true,
+        insecure: false,
         identity: None,
+        store_view: None,
         directors: Default::default(),
         inlets: Default::default(),
         outlets: Default::default(),

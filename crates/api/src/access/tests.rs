@@ -1,18 +1,32 @@
 use std::sync::Arc;
 
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Version};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use reqwest::{Client, Method, Response};
 use serde_json::Value;
+use tenure_control::store_entry::{
+    history::Stamp,
+    revocations::{Revocation, Revocations},
+};
 use tenure_identity::{
-    access::day,
+    Identity,
+    access::{Origin, day},
     authority::{client_of, public_key},
     http,
     secret::{SecretSource, Secrets},
 };
+use tenure_node::backend::{BackendError, tokens::AccessBackend};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::{Front, fake::*, openapi::documented, serve};
+use crate::{
+    Front,
+    fake::*,
+    openapi::documented,
+    serve,
+    store_view::{MAX_REVOCATIONS_AGE, StoreView},
+};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const OTHER: &str = "fedcba9876543210fedcba9876543210";
@@ -27,14 +41,36 @@ async fn start_api(open: bool) -> String {
 }
 
 async fn start_api_with(open: bool, loopback_only: bool) -> String {
+    start(ApiSettings { loopback_only, ..with_secret(open) }).await
+}
+
+/// Returns the settings of an API on loopback that has a secret.
+fn with_secret(insecure: bool) -> ApiSettings {
+    let identity = Identity::new("n1", Vec::new(), &SecretSource::Variable(secrets(SECRET)), None, insecure).unwrap();
+    ApiSettings { insecure, identity: Some(identity), ..settings() }
+}
+
+async fn start(settings: ApiSettings) -> String {
     let backend = Arc::new(FakeBackend::new());
     backend.add_node("n1");
+    start_with(std::future::ready(Front::Server(backend)), settings).await
+}
+
+async fn start_with(front: impl Future<Output = Front> + Send + 'static, settings: ApiSettings) -> String {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = port.local_addr().unwrap().to_string();
-    let identity = Identity::new("n1", Vec::new(), &SecretSource::Variable(secrets(SECRET)), None, open).unwrap();
-    let settings = ApiSettings { loopback_only, identity: Some(identity), ..settings() };
-    tokio::spawn(serve(port, std::future::ready(Front::Server(backend)), settings));
+    tokio::spawn(serve(port, front, settings));
     addr
+}
+
+/// Sends a GET request over plain HTTP.
+async fn get(addr: &str, path: &str, headers: &[(&str, &str)]) -> Response {
+    let request = http::plain().build().unwrap().get(format!("http://{addr}{path}"));
+    headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)).send().await.unwrap()
+}
+
+fn bearer(access: &Access) -> String {
+    format!("Bearer {}", access.token(&secrets(SECRET)).unwrap())
 }
 
 /// Returns an HTTPS client that trusts the cluster's certificate authority.
@@ -165,7 +201,7 @@ async fn a_read_only_token_cannot_read_rejected_records_or_modify_a_flow() {
 
 #[tokio::test]
 async fn internal_routes_that_return_records_reject_a_foreign_origin_or_host() {
-    let (addr, client) = (start_api_with(false, true).await, http::plain().build().unwrap());
+    let (addr, client) = (start(settings()).await, http::plain().build().unwrap());
     for path in ["/internal/archives/rejected", "/internal/tails/f"] {
         for (name, code_name) in [(header::ORIGIN, "origin_not_allowed"), (header::HOST, "host_not_allowed")] {
             let response = client.post(format!("http://{addr}{path}")).header(name, "example.org").send().await;
@@ -191,9 +227,142 @@ async fn a_client_refuses_to_connect_to_a_cluster_with_a_different_secret() {
 }
 
 #[tokio::test]
-async fn a_loopback_only_api_serves_plain_http_without_a_token_even_if_a_secret_is_set() {
-    let addr = start_api_with(false, true).await;
-    let plain = http::plain().build().unwrap().get(format!("http://{addr}/v1/flows")).send().await.unwrap();
-    assert_eq!(plain.status(), StatusCode::OK);
-    assert!(client().get(format!("https://{addr}/healthz")).send().await.is_err());
+async fn an_api_on_loopback_requires_a_token_if_it_has_a_secret() {
+    let (addr, client) = (start(with_secret(false)).await, http::plain().build().unwrap());
+    for (method, path) in routes().into_iter().chain([(Method::POST, "/internal/tails/f".to_owned())]) {
+        let response = client.request(method, format!("http://{addr}{path}")).send().await.unwrap();
+        assert_eq!(response.status().as_u16(), if PUBLIC_PATHS.contains(&&*path) { 200 } else { 401 }, "{path}");
+    }
+    let token = bearer(&Access::new(AccessRole::Read, "ci".to_owned(), day(1)));
+    let through_proxy = [("authorization", &*token), ("host", "tenure.example"), ("x-forwarded-for", "192.0.2.1")];
+    assert_eq!(get(&addr, "/v1/flows", &through_proxy).await.status(), StatusCode::OK);
+}
+
+#[tokio::test]
+async fn an_api_without_a_secret_rejects_forwarded_requests_unless_it_is_insecure() {
+    let (addr, insecure) = (start(settings()).await, start(ApiSettings { insecure: true, ..settings() }).await);
+    let refused = (403, "proxy_not_allowed".to_owned());
+    for name in ["forwarded", "x-forwarded-for", "x-forwarded-proto", "x-real-ip", "via"] {
+        let headers = [(name, "192.0.2.1")];
+        for path in ["/", "/v1/flows", "/metrics", "/internal/outlets/f"] {
+            assert_eq!(code(get(&addr, path, &headers).await).await, refused, "{name} {path}");
+        }
+        for (addr, path, expected) in
+            [(&addr, "/healthz", 200), (&addr, "/readyz", 200), (&addr, "/data/f", 404), (&insecure, "/v1/flows", 200)]
+        {
+            assert_eq!(get(addr, path, &headers).await.status().as_u16(), expected, "{name} {path}");
+        }
+    }
+    let like_nginx = http::plain().build().unwrap().get(format!("http://{addr}/v1/flows")).version(Version::HTTP_10);
+    assert_eq!(code(like_nginx.send().await.unwrap()).await, refused);
+}
+
+#[tokio::test]
+async fn only_an_operator_sees_why_a_node_is_not_ready() {
+    let reader = Access::new(AccessRole::Read, "ci".to_owned(), day(1));
+    let customer = Access { labels: [("customer".to_owned(), "acme".to_owned())].into(), ..reader.clone() };
+    let (reader, customer) = (bearer(&reader), bearer(&customer));
+    for (settings, headers, is_shown) in [
+        (with_secret(false), &[][..], false),
+        (with_secret(false), &[("authorization", &*customer)], false),
+        (with_secret(false), &[("authorization", &*reader)], true),
+        (settings(), &[], true),
+        (settings(), &[("x-forwarded-for", "192.0.2.1")], false),
+    ] {
+        settings.health.waiting.send_replace("cannot connect to db1:5432".to_owned());
+        let starting = start_with(std::future::pending(), settings.clone()).await;
+        tokio::spawn(settings.health.requests.shut_down(std::time::Duration::from_secs(60)));
+        let stopping = start(settings).await;
+        for (addr, path, reason) in
+            [(&starting, "/readyz", "db1"), (&starting, "/v1/flows", "db1"), (&stopping, "/readyz", "shutting down")]
+        {
+            let response = get(addr, path, headers).await;
+            assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+            assert_eq!(response.text().await.unwrap().contains(reason), is_shown, "{path} {headers:?}");
+        }
+    }
+}
+
+/// The records of a node, which a test can change.
+#[derive(Default)]
+struct Records {
+    /// `None` while the node is cut off from the store.
+    stored: Mutex<Option<Revocations>>,
+    last_known: Option<Revocations>,
+    has_tokenless_nodes: Option<bool>,
+}
+
+impl AccessBackend for Records {
+    fn read_revocations(&self) -> BoxFuture<'_, Result<Revocations, BackendError>> {
+        Box::pin(std::future::ready(self.stored.lock().clone().ok_or(BackendError::Unavailable(String::new()))))
+    }
+
+    fn last_known_revocations(&self) -> Option<Revocations> {
+        self.last_known.clone()
+    }
+
+    fn has_tokenless_nodes(&self) -> Option<bool> {
+        self.has_tokenless_nodes
+    }
+}
+
+fn view_of(records: &Arc<Records>) -> StoreView {
+    let view = StoreView::default();
+    view.connect(Arc::clone(records) as Arc<dyn AccessBackend>);
+    view
+}
+
+fn revoked(name: &str) -> Revocations {
+    let stamp = Stamp { at_ms: 5, by: None, note: None };
+    Revocations { revocations: vec![Revocation { name: name.to_owned(), through_ms: 5, stamp }] }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_of_revocations_is_used_for_only_one_second() {
+    let records = Arc::new(Records { stored: Mutex::new(Some(Revocations::default())), ..Records::default() });
+    let view = view_of(&records);
+    for next in [Some(revoked("ci")), None, Some(Revocations::default())] {
+        let before = view.revocations().await;
+        records.stored.lock().clone_from(&next);
+        assert_eq!(view.revocations().await, before);
+        tokio::time::sleep(MAX_REVOCATIONS_AGE).await;
+        assert_eq!(view.revocations().await.as_deref(), next.as_ref());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_uses_its_last_known_revocations_only_for_monitoring() {
+    let identity = with_secret(false).identity.unwrap();
+    for (last_known, origin, expected) in [
+        (Some(revoked("ci")), Origin::Undated, (503, 401)),
+        (Some(revoked("ci")), Origin::CreatedAt(6), (503, 200)),
+        (None, Origin::CreatedAt(6), (503, 503)),
+        (None, Origin::Internal, (200, 200)),
+    ] {
+        let view = view_of(&Arc::new(Records { last_known, ..Records::default() }));
+        let access = Access { origin, ..Access::new(AccessRole::Read, "ci".to_owned(), day(1)) };
+        let bearer = Bearer::verify(access.token(&secrets(SECRET)).unwrap(), &identity, Some(view)).unwrap();
+        let status = |checked: Result<(), Problem>| checked.map_or_else(|problem| problem.status, |()| 200);
+        assert_eq!(
+            (status(bearer.check_not_revoked().await), status(bearer.check_not_known_revoked().await)),
+            expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_request_of_a_node_needs_no_token_only_while_an_older_node_is_in_the_cluster() {
+    let relayed = ("tenure-relayed", "1");
+    for (has_tokenless_nodes, headers, expected) in [
+        (Some(true), &[relayed][..], 200),
+        (Some(true), &[], 401),
+        (Some(true), &[relayed, ("x-forwarded-for", "192.0.2.1")], 401),
+        (Some(true), &[relayed, ("host", "tenure.example")], 401),
+        (Some(false), &[relayed], 401),
+        (None, &[relayed], 503),
+    ] {
+        let store_view = Some(view_of(&Arc::new(Records { has_tokenless_nodes, ..Records::default() })));
+        let addr = start(ApiSettings { store_view, ..with_secret(false) }).await;
+        assert_eq!(get(&addr, "/v1/flows", headers).await.status().as_u16(), expected, "{headers:?}");
+    }
 }

@@ -38,8 +38,8 @@ pub enum UnsupportedExport {
     Format(String),
     /// The export has a newer format version.
     #[error(
-        "it has format version {version}, and release {own} reads only version {EXPORT_VERSION}; upgrade to release \
-         {release} or later",
+        "it has format version {version}, and release {own} reads only up to version {EXPORT_VERSION}; upgrade to \
+         release {release} or later",
         own = env!("CARGO_PKG_VERSION")
     )]
     Newer {

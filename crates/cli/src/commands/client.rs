@@ -1,39 +1,38 @@
 //! The commands' client for the public HTTP API.
 
-use std::{cell::LazyCell, time::Duration};
+use std::{cell::LazyCell, sync::Arc, time::Duration};
 
-use reqwest::{
-    ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url,
-    header::{AUTHORIZATION, HeaderMap, HeaderValue},
-};
+use reqwest::{ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tenure_api::{
     problem::Problem,
     views::{FlowLine, FlowPage},
 };
-use tenure_identity::{
-    access::{cluster_of, has_labels},
-    authority::client_of,
-    http,
-};
+use tenure_identity::{access::cluster_of, authority::client_of, http};
 
-use super::{ClientOptions, failure::Failure, format::Format, local_node::LocalNode, show};
+use super::{
+    ClientOptions,
+    authentication::{Authentication, TOKEN_VARIABLE},
+    failure::Failure,
+    format::Format,
+    local_node::LocalNode,
+    show,
+};
 
 /// The API address of a node with default settings.
 const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
-/// The environment variable that holds the API token. There is no flag for it, because other users of a machine can
-/// read command lines.
-pub(super) const TOKEN_VARIABLE: &str = "TENURE_TOKEN";
 /// Maximum time to wait for a node to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of flows to request per page.
 const PAGE_SIZE: usize = 2000;
 
 /// An HTTP client for one node, together with the output format.
+#[derive(Clone)]
 pub(super) struct Client {
     server: Url,
     http: reqwest::Client,
+    authentication: Authentication,
     pub(super) format: Format,
     /// The note to send with every request that makes a change.
     note: Option<String>,
@@ -41,19 +40,19 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(options: &ClientOptions) -> Result<Client, Failure> {
-        let (server, builder) = Client::url_and_builder(options)?;
+        let (server, builder, authentication) = Client::parts(options)?;
         let http = builder.build().map_err(|error| Failure::failed(error.to_string()))?;
-        Ok(Client { server, http, format: options.output, note: None })
+        Ok(Client { server, http, authentication, format: options.output, note: None })
     }
 
     pub(super) fn with_note(&self, note: Option<String>) -> Client {
-        Client { server: self.server.clone(), http: self.http.clone(), format: self.format, note }
+        Client { note, ..self.clone() }
     }
 
-    /// Returns the node's URL, and a client builder that is set up with the TLS configuration and API token for it.
-    pub(super) fn url_and_builder(options: &ClientOptions) -> Result<(Url, ClientBuilder), Failure> {
-        let own = LazyCell::new(|| LocalNode::read().ok());
-        let own_url = || own.as_ref().map_or_else(|| DEFAULT_SERVER.to_owned(), LocalNode::url);
+    /// Returns the node's URL, a client builder with the TLS configuration for it, and the source of the API token.
+    pub(super) fn parts(options: &ClientOptions) -> Result<(Url, ClientBuilder, Authentication), Failure> {
+        let own = LazyCell::new(|| LocalNode::read().ok().map(Arc::new));
+        let own_url = || own.as_deref().map_or_else(|| DEFAULT_SERVER.to_owned(), LocalNode::url);
         let address = options.server.clone().unwrap_or_else(own_url);
         let given = if address.contains("://") { address.clone() } else { format!("http://{address}") };
         let usage = |why: String| Failure::Usage(format!("--server {address}: {why}"));
@@ -61,27 +60,23 @@ impl Client {
         if !matches!(server.scheme(), "http" | "https") || server.host().is_none() {
             return Err(usage(format!("expected a URL such as {DEFAULT_SERVER}")));
         }
+        let authentication = match http::may_carry_token(server.as_str()) {
+            true => Authentication::find(|| Option::clone(&own)),
+            false => Authentication::Anonymous,
+        };
         let builder = if server.scheme() == "https" {
-            let token = std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.trim().is_empty());
-            let token = token.or_else(|| own.as_ref()?.token());
-            let token = token.ok_or_else(|| {
+            let token = authentication.token().ok_or_else(|| {
                 usage(format!(
                     "an API token is required; create one with `tenure token NAME` on a node, and set {TOKEN_VARIABLE} to it"
                 ))
             })?;
             let none = || usage(format!("{TOKEN_VARIABLE} does not contain a token from `tenure token`"));
             let tls = client_of(&cluster_of(&token).ok_or_else(none)?);
-            let authorization = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(|_| none())?;
             http::client(tls.map_err(|error| Failure::failed(error.to_string()))?)
-                .default_headers(HeaderMap::from_iter([(AUTHORIZATION, authorization)]))
         } else {
-            // A token with labels also narrows an API that needs no token. It must not leave this machine unencrypted.
-            let is_local = matches!(server.host_str(), Some("127.0.0.1" | "[::1]" | "localhost"));
-            let token = std::env::var(TOKEN_VARIABLE).ok().filter(|token| is_local && has_labels(token.trim()));
-            let authorization = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {}", token.trim())).ok());
-            http::plain().default_headers(HeaderMap::from_iter(authorization.map(|value| (AUTHORIZATION, value))))
+            http::plain()
         };
-        Ok((server, builder.connect_timeout(CONNECT_TIMEOUT)))
+        Ok((server, builder.connect_timeout(CONNECT_TIMEOUT), authentication))
     }
 
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &[&str], query: &[(&str, String)]) -> Result<T, Failure> {
@@ -135,7 +130,7 @@ impl Client {
         if let Some(note) = self.note.as_ref().filter(|_| method != Method::GET) {
             url.query_pairs_mut().append_pair("note", note);
         }
-        self.http.request(method, url)
+        self.authentication.add_to(self.http.request(method, url))
     }
 
     /// Sends a request and parses the JSON response. An error response becomes a `Failure`.

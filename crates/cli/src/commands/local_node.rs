@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args as _, FromArgMatches as _};
 use tenure_config::{LocalApiConfig, RawConfig};
 use tenure_identity::{
-    access::{Access, AccessRole, day},
+    access::{Access, AccessRole},
     secret::{SecretSource, Secrets},
 };
 
@@ -48,11 +48,9 @@ impl LocalNode {
         format!("{}://{api}", if protected { "https" } else { "http" })
     }
 
-    /// Creates short-lived API tokens for one command. There is one token for each cluster secret, because the node may
-    /// not have loaded the newest secret yet. The tokens are valid until the end of tomorrow, in case the node's clock
-    /// shows a different day.
+    /// Creates short-lived API tokens for one request. There is one token for each cluster secret, because the node may
+    /// not have loaded the newest secret yet.
     pub(super) fn token(&self) -> Option<String> {
-        let access = Access::new(AccessRole::Admin, "command-line".to_owned(), day(1));
-        access.tokens(self.secrets.as_ref()?).ok()
+        Access::internal(AccessRole::Admin, "command-line").tokens(self.secrets.as_ref()?).ok()
     }
 }

@@ -4,6 +4,8 @@ use std::{io, net::SocketAddr};
 
 use clap::Args;
 use reqwest::redirect::Policy;
+use tenure_api::proxy::{RemoteCluster, serve};
+use tenure_system::socket_owner::own_user;
 use tokio::net::TcpListener;
 
 use super::{ClientOptions, client::Client, failure::Failure, show};
@@ -13,7 +15,7 @@ Examples:
   export TENURE_SERVER=https://10.0.1.7:7070 TENURE_TOKEN=...
   tenure proxy                       forward http://127.0.0.1:7070 to that cluster until Ctrl-C
 
-Every user of this machine can connect to the proxy, and gets the API token's permissions.";
+The proxy serves only the user who has started it.";
 
 /// The arguments of `tenure proxy`.
 #[derive(Args)]
@@ -29,7 +31,7 @@ impl Proxy {
             let why = "other machines could use the proxy without an API token; use a loopback address";
             return Err(Failure::Usage(format!("--listen {}: {why}", self.listen)));
         }
-        let (server, client) = Client::url_and_builder(options)?;
+        let (server, client, authentication) = Client::parts(options)?;
         let client = client.redirect(Policy::none()).build().map_err(|error| Failure::failed(error.to_string()))?;
         let busy = |error: io::Error| {
             Failure::failed(format!("cannot listen on {}: {error}; choose another address with --listen", self.listen))
@@ -42,6 +44,7 @@ impl Proxy {
         }
         // Scripts read the proxy's address from the start of this line.
         show::line(format!("http://{here} is forwarded to {server}; press Ctrl-C to stop"))?;
-        Ok(axum::serve(port, tenure_api::proxy::router(server, client)).await?)
+        let authenticate = Box::new(move |request| authentication.add_to(request));
+        Ok(serve(port, own_user(), RemoteCluster { server, client, authenticate }).await?)
     }
 }

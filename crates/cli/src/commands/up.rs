@@ -3,13 +3,16 @@
 use std::{io, process::ExitCode, sync::mpsc, thread, time::Duration};
 
 use tenure_config::{LogFormat, RawAdvertise, RawConfig, RawDirector};
+use tenure_document::base_url::BaseUrl;
+use tenure_identity::http;
 use tenure_system::{document_files, error::StartError, stderr};
 use tracing::{Level, warn};
 
 use super::{
-    client::TOKEN_VARIABLE,
+    authentication::TOKEN_VARIABLE,
     failure::{Failure, error},
     format::Format,
+    token,
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -73,7 +76,12 @@ pub(super) fn director(raw: RawDirector, directors: Vec<String>, format: Format)
 
 /// Advertises a service, and returns after it has been withdrawn.
 pub(super) fn advertise(raw: RawAdvertise, directors: Vec<String>, format: Format) -> Result<ExitCode, Failure> {
-    let config = raw.check(directors, std::env::var(TOKEN_VARIABLE).ok()).map_err(|error| Failure::Usage(error.0))?;
+    let mut config =
+        raw.check(directors, std::env::var(TOKEN_VARIABLE).ok()).map_err(|error| Failure::Usage(error.0))?;
+    let is_here = |url: &BaseUrl| url.as_str().starts_with("http:") && http::may_carry_token(url.as_str());
+    if config.token.is_none() && config.directors.iter().all(is_here) {
+        config.token = token::for_local_service(&config);
+    }
     log(&config.log, config.log_format);
     let (log_format, runtime) = (config.log_format, super::runtime()?);
     let ended = runtime.block_on(tenure_director::sidecar::run(config));

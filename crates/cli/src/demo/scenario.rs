@@ -149,8 +149,11 @@ impl Demo {
 
     async fn start_nodes(&mut self) -> std::io::Result<()> {
         self.show.event(&format!("starting three nodes in {}", self.fleet.dir().display()));
+        // The demo must not use this machine's cluster secret, with which its nodes would require API tokens.
+        let without_secret = [("TENURE_SECRET", ""), ("TENURE_SECRET_FILE", ""), ("TENURE_CONFIG", "/dev/null")];
+        let without_secret = without_secret.map(|(name, value)| (name.to_owned(), value.to_owned()));
         for _ in 0..3 {
-            let node = self.fleet.plan(&[], &[])?;
+            let node = self.fleet.plan(&[], &without_secret)?;
             self.fleet.start(node)?;
             if node == 0 {
                 // Wait for the first node, because the others join it.

@@ -186,6 +186,7 @@ impl Workload {
             | Fact::Sync(..)
             | Fact::Sealing(_)
             | Fact::Holds(_)
+            | Fact::Revocations(_)
             | Fact::Gateway(..) => (),
         }
     }

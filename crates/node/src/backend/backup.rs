@@ -4,15 +4,15 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tenure_control::store_entry::holds::Hold;
+use tenure_control::store_entry::{holds::Hold, revocations::Revocation};
 use utoipa::ToSchema;
 
 use super::BackendError;
 
 /// The value of `format` in every export.
 pub const EXPORT_FORMAT: &str = "tenure-export";
-/// The export format version that this release writes, which is also the newest that it can read.
-pub const EXPORT_VERSION: u64 = 1;
+/// The newest export format version that this release can read. Only an export with revocations needs it.
+pub const EXPORT_VERSION: u64 = 2;
 /// The error shown for a catalog whose import has not finished. An import writes the catalog's sync record last, so a
 /// missing sync record identifies this case.
 pub const IMPORT_UNFINISHED: &str =
@@ -64,6 +64,10 @@ pub struct ExportView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<Object>)]
     pub holds: Vec<Hold>,
+    /// The revoked API tokens.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<Object>)]
+    pub revocations: Vec<Revocation>,
     /// The catalog records, including their earlier versions.
     pub catalogs: Vec<ExportedRecord>,
     /// The flow records, including their desired states and dataspace transfers.
@@ -176,6 +180,7 @@ impl ExportView {
         let lists = lists.map(|list| (list, std::mem::take(list(&mut self))));
         let (mut parts, mut part, mut bytes) = (Vec::new(), self.clone(), 0);
         self.holds.clear();
+        self.revocations.clear();
         for (list, records) in lists {
             for record in records {
                 if part.records() == MAX_PART_RECORDS || (bytes > 0 && bytes + record.size() > MAX_PART_BYTES) {

@@ -80,7 +80,7 @@ fn share_document(flow: &mut Flow) {
 pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
     [keys::FLOWS, keys::NODES, keys::CORDONS, keys::ASSIGNMENTS, keys::STOP_RECORDS, keys::LEADERSHIP, keys::CLUSTER]
         .into_iter()
-        .chain([keys::CATALOGS, keys::SYNCS, keys::SEALING, keys::HOLDS, keys::GATEWAYS])
+        .chain([keys::CATALOGS, keys::SYNCS, keys::SEALING, keys::HOLDS, keys::REVOCATIONS, keys::GATEWAYS])
         .map(Into::into)
         .collect()
 }
@@ -112,6 +112,7 @@ fn absence(key: &str) -> Option<Fact> {
         KeyKind::Sync(name) => Fact::Sync(name, None),
         KeyKind::Sealing => Fact::Sealing(None),
         KeyKind::Holds => Fact::Holds(None),
+        KeyKind::Revocations => Fact::Revocations(None),
         KeyKind::Gateway(name) => Fact::Gateway(name, None),
         KeyKind::Order(..) => return None,
     })
@@ -136,6 +137,7 @@ pub fn fact(entry: &Entry) -> Option<Fact> {
         KeyKind::Sync(name) => stored(entry).map(|s| Fact::Sync(name, Some(Box::new(s)))),
         KeyKind::Sealing => stored(entry).map(|s| Fact::Sealing(Some(s))),
         KeyKind::Holds => stored(entry).map(|s| Fact::Holds(Some(s))),
+        KeyKind::Revocations => stored(entry).map(|s| Fact::Revocations(Some(s))),
         KeyKind::Gateway(name) => stored(entry).map(|s| Fact::Gateway(name, Some(s))),
         KeyKind::Order(..) => return None,
     };

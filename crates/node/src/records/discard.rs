@@ -28,6 +28,7 @@ pub fn discard(state: &ClusterState, record: &UnreadableRecord, inboxes: &Snapsh
         | Fact::Cluster(_)
         | Fact::Sealing(_)
         | Fact::Holds(_)
+        | Fact::Revocations(_)
         | Fact::Gateway(..)
         | Fact::Unreadable(_) => txn.delete(key),
     }

@@ -20,7 +20,7 @@ use tenure_store::{Entry, Key, Snapshot};
 use tenure_system::keyring::Keyring;
 
 use super::{
-    KeyKind, Undecodable, control_planes, core_revision, keys,
+    KeyKind, Undecodable, control_planes, core_revision, keys, revocations,
     snapshot::{decoded, entry, record},
 };
 use crate::backend::backup::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};
@@ -36,6 +36,7 @@ pub fn prefixes() -> Vec<Key> {
         keys::CHECKPOINTS,
         keys::CONTROL_PLANES,
         keys::HOLDS,
+        keys::REVOCATIONS,
     ]
     .map(Into::into)
     .into()
@@ -73,9 +74,11 @@ pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportVi
     let planes = control_planes::registry(snapshot)?.planes.into_values();
     let planes = planes.map(|it| exported(&it.id, &it, keyring.filter(|_| it.has_secret(Secret::is_sealed))));
     let sealing = record(snapshot, keys::SEALING)?;
+    let revocations = revocations::stored(snapshot)?.revocations;
     Ok(ExportView {
         format: EXPORT_FORMAT.to_owned(),
-        version: EXPORT_VERSION,
+        // A reader of version 1 would ignore the revocations.
+        version: if revocations.is_empty() { 1 } else { EXPORT_VERSION },
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: cluster.id,
         lineage: cluster.lineage,
@@ -83,6 +86,7 @@ pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportVi
         sealing: sealing.map(|SealingRecord { wrapped, clear }| ExportedKeys { wrapped, clear }),
         control_planes: planes.collect(),
         holds: record::<Holds>(snapshot, keys::HOLDS)?.unwrap_or_default().holds,
+        revocations,
         catalogs,
         flows,
         syncs,

@@ -32,6 +32,8 @@ pub const SEALING: &str = "sealing";
 pub const RECORD_KEYS: &str = "recordkeys";
 /// Key of the record that lists the labels whose new flows are suspended.
 pub const HOLDS: &str = "holds";
+/// Key of the record that lists the revoked API tokens.
+pub const REVOCATIONS: &str = "revocations";
 /// Key prefix of the registrations of the servers' gateways.
 pub const GATEWAYS: &str = "gateway/";
 /// Key prefix of checkpoints.
@@ -137,6 +139,8 @@ pub enum KeyKind {
     Sealing,
     /// The record that lists the holds.
     Holds,
+    /// The record that lists the revoked API tokens.
+    Revocations,
     /// The registration of a server's gateway.
     Gateway(NodeName),
 }
@@ -154,6 +158,9 @@ pub fn parse(key: &str) -> Option<KeyKind> {
     }
     if key == HOLDS {
         return Some(KeyKind::Holds);
+    }
+    if key == REVOCATIONS {
+        return Some(KeyKind::Revocations);
     }
     let (kind, name) = key.split_once('/')?;
     let flow = || FlowId::new(name).ok();

@@ -18,6 +18,7 @@
 //! | `catalog/NAME` | [`Catalog`](tenure_control::catalog::Catalog) | users |
 //! | `sync/NAME` | [`CatalogSync`](tenure_control::catalog::CatalogSync) | the catalog reconciler; users who apply, pause, approve or read the catalog |
 //! | `holds` | [`Holds`](tenure_control::store_entry::holds::Holds) | operators |
+//! | `revocations` | [`Revocations`](tenure_control::store_entry::revocations::Revocations) | operators |
 //! | `controlplanes` | [`ControlPlaneRegistry`](tenure_control::control_plane::registry::ControlPlaneRegistry) | dataspace control planes and their operators |
 //! | `sealing` | [`SealingRecord`](tenure_control::store_entry::SealingRecord) | the first server to seal a secret; servers whose cluster secret changes |
 
@@ -40,6 +41,7 @@ mod document_properties;
 #[cfg(test)]
 mod properties;
 pub mod restore;
+pub mod revocations;
 pub mod sealing;
 pub mod sessions;
 pub(crate) mod snapshot;

@@ -107,6 +107,7 @@ pub fn batch_result(committed: Committed) -> BatchResult {
                 | KeyKind::Sync(_)
                 | KeyKind::Sealing
                 | KeyKind::Holds
+                | KeyKind::Revocations
                 | KeyKind::Gateway(_),
             )
             | None => BatchResult::Refused { by: None },

@@ -164,6 +164,7 @@ proptest! {
             KeyKind::Sync(name) => keys::sync(&name),
             KeyKind::Sealing => keys::SEALING.into(),
             KeyKind::Holds => keys::HOLDS.into(),
+KeyKind::Revocations => keys::REVOCATIONS.into(),
             KeyKind::Gateway(name) => keys::gateway(&name),
         };
         prop_assert_eq!(again.as_ref(), text);

@@ -40,7 +40,9 @@ pub fn prepare_restored_store(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Un
             Some(KeyKind::Flow(flow)) => Some(rewrite_flow(entry, &flow, assigned_generation.get(&flow).copied())?),
             Some(KeyKind::Order(..) | KeyKind::StopRecord(_)) => Some(Txn::new().delete(entry.key.clone())),
             Some(KeyKind::Node(_) | KeyKind::Gateway(_) | KeyKind::Cordon(_) | KeyKind::Leadership) | None => None,
-            Some(KeyKind::Catalog(_) | KeyKind::Sync(_) | KeyKind::Sealing | KeyKind::Holds) => None,
+            Some(KeyKind::Catalog(_) | KeyKind::Sync(_) | KeyKind::Sealing | KeyKind::Holds | KeyKind::Revocations) => {
+                None
+            }
         };
         parts.extend(part);
     }

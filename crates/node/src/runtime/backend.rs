@@ -6,6 +6,7 @@ mod control_planes;
 pub(super) mod credentials;
 mod hosts;
 mod prune;
+mod revocations;
 mod transfers;
 
 use std::{sync::Arc, time::Duration};
@@ -43,7 +44,7 @@ use super::{
 use crate::{
     backend::{
         ApplyEffect, ApplyOutcome, Backend, BackendError, Caller, CatalogBackend, ClusterStatus, FlowChange, IfMatch,
-        NotReady, PlanPreview, backup::BackupBackend, position_change,
+        NotReady, PlanPreview, backup::BackupBackend, position_change, tokens::RevocationBackend,
     },
     read_model::{ClusterSnapshot, ReadModel},
     records::{encode, holds, join, keys, requests},
@@ -179,6 +180,10 @@ impl Backend for ServerBackend {
     }
 
     fn backups(&self) -> Result<&dyn BackupBackend, BackendError> {
+        Ok(self)
+    }
+
+    fn revocations(&self) -> Result<&dyn RevocationBackend, BackendError> {
         Ok(self)
     }
 }

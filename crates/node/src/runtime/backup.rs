@@ -2,6 +2,7 @@
 
 mod control_planes;
 mod credentials;
+mod revocations;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -83,10 +84,16 @@ impl Backups {
         if !compat::has_older_node(nodes.iter().map(|(name, version)| (name, version.as_str()))) {
             self.mark_credentials(&mut records).await?;
         }
+        revocations::check_enforced(&export.revocations, nodes)?;
         self.seal(&mut records, check_only).await?;
         self.check_catalogs(&records).await?;
         self.check_control_planes(&records.control_planes).await?;
-        if check_only { Ok(ImportView::default()) } else { self.write(export.lineage, &records).await }
+        if check_only {
+            return Ok(ImportView::default());
+        }
+        // Revocations come first, so that a revoked token never sees an imported flow.
+        self.add_revocations(&export.revocations).await?;
+        self.write(export.lineage, &records).await
     }
 
     /// Imports records that came from this same cluster. They are not validated again, because that was done when they

@@ -2,6 +2,7 @@
 //! data.
 //!
 //! After a partial loss nothing is written back, because the database may have been restored from a backup on purpose.
+//! Only the revocations of API tokens are written back after any loss.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     backend::{BackendError, backup::ImportView},
-    records::{keys, losses},
+    records::{keys, losses, revocations},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,6 +43,9 @@ pub async fn watch(server: Arc<ServerBackend>) {
 /// Reports one data loss in the store. If the store was emptied, also writes the lost flows and catalogs back. `before`
 /// is this server's copy of the store from before the loss.
 pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(), BackendError> {
+    if let Err(error) = retry(backups, || restore_revocations(backups, &before)).await {
+        error!("cannot write the revoked API tokens back into the store: {error}; revoke them again");
+    }
     if !retry(backups, || record(backups, &before)).await? {
         return Ok(());
     }
@@ -58,6 +62,10 @@ pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(
         warn!(conflicts = written.conflicts.len(), "finished writing the lost flows and catalogs back into the store");
     }
     Ok(())
+}
+
+async fn restore_revocations(backups: &Backups, before: &Snapshot) -> Result<(), BackendError> {
+    backups.add_revocations(&revocations::stored(before)?.revocations).await
 }
 
 /// Adds a report of the data loss to the store, unless another server already has. Returns true if the lost flows and

@@ -8,6 +8,7 @@
 //!
 //! [`NodeBuilder`](crate::builder::NodeBuilder) starts these tasks and connects them.
 
+pub(crate) mod access_records;
 mod backup;
 mod calls;
 pub mod catalogs;

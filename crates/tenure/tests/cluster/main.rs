@@ -68,6 +68,7 @@ mod slow_database;
 mod stop;
 mod table_errors;
 mod tail;
+mod tokens;
 mod twelve_jobs;
 mod upstreams;
 mod verify;

@@ -24,6 +24,8 @@ use tenure_fleet::{
 use tenure_testbed::server::Postgres;
 use tokio::time::sleep;
 
+use super::tokens::token_for;
+
 /// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(5);
 /// Timeout for any wait that has no specific limit. It is generous so that tests do not fail on a busy machine.
@@ -115,7 +117,7 @@ impl Bed {
         let postgres = Postgres::start();
         let url = postgres.database();
         let dir = tempfile::Builder::new().prefix("tenure-test-").tempdir().expect("a temporary directory");
-        let fleet = Fleet::new(&program(), dir.path());
+        let fleet = Fleet::new(&program(), dir.path()).with_tokens(token_for);
         let server = FeedServer::start(plan).expect("a feed server");
         Bed { fleet, server, url, postgres, dir: Some(dir), idle: BTreeSet::new(), arguments, store: None }
     }

@@ -14,5 +14,6 @@ pub(crate) mod receiver;
 pub(crate) mod recorded_flow;
 pub(crate) mod recorded_metrics;
 pub(crate) mod samples;
+pub(crate) mod tokens;
 pub(crate) mod upgraded;
 pub(crate) mod websocket;

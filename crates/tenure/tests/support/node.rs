@@ -15,8 +15,8 @@ use tenure_fleet::{
 };
 use tenure_testbed::port::free_address;
 
-use super::cluster::TIMEOUT;
 pub(crate) use super::cluster::program;
+use super::{cluster::TIMEOUT, tokens::token_for};
 
 /// The value of the node's `TOKEN` environment variable.
 pub(crate) const TOKEN: &str = "made-up-token-4711";
@@ -79,7 +79,8 @@ impl Node {
             env: env.collect(),
         };
         let (process, api) = (plan.start().expect("the node starts"), Api::at(plan.api).with_timeout(TIMEOUT));
-        let node = Node { process, plan, api, dir };
+        let signer = plan.clone();
+        let node = Node { process, plan, api: api.with_tokens(move || token_for(&signer)), dir };
         node.until("the node is ready", async || node.api.is_ready().await).await;
         node
     }

@@ -10,7 +10,10 @@ use std::{
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::cluster::{Bed, TIMEOUT, figure, until};
+use super::{
+    cluster::{Bed, TIMEOUT, figure, until},
+    tokens::secret_variable,
+};
 
 /// A string that occurs in every test secret and nowhere else, so that leaks can be detected.
 pub(crate) const MARKER: &str = "MARKER";
@@ -19,7 +22,7 @@ pub(crate) const MARKER: &str = "MARKER";
 pub(crate) fn command(bed: &Bed, node: usize, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     command.args(line.split_whitespace()).env("TENURE_SERVER", bed.fleet.api(node).address().to_string());
-    command.env("PG_URL", &bed.url).current_dir(bed.fleet.dir());
+    command.env("PG_URL", &bed.url).envs(secret_variable(bed.fleet.plan_of(node))).current_dir(bed.fleet.dir());
     command
 }
 

@@ -2,7 +2,11 @@ use serde_json::{Value, json};
 use tenure_control::{
     catalog::{Catalog, CatalogSync, Owner},
     control_plane::registry::ControlPlaneRegistry,
-    store_entry::{ClusterRecord, Cordon, Desired, Flow, FormerDocument, Loss},
+    store_entry::{
+        ClusterRecord, Cordon, Desired, Flow, FormerDocument, Loss,
+        history::Stamp,
+        revocations::{MAX_REVOCATIONS, Revocation, Revocations},
+    },
 };
 use tenure_document::{
     id::{CatalogName, FlowId},
@@ -334,4 +338,47 @@ async fn a_partial_loss_of_the_store_is_reported_but_not_restored() {
     losses::handle(&cluster, cluster.empty().await).await.unwrap();
     let total = Loss { flows: 3 + 6, catalogs: 1, is_restored: false };
     assert_eq!(cluster.loss().await, Some(total), "the earlier loss is still not acknowledged");
+}
+
+fn revocation(name: &str) -> Revocation {
+    let stamp = Stamp { at_ms: i64::MAX, by: Some("b".repeat(63)), note: None };
+    Revocation { name: format!("{name:n>63}"), through_ms: i64::MAX, stamp }
+}
+
+#[tokio::test]
+async fn only_an_export_with_revocations_is_kept_from_older_releases() {
+    let (source, target) = (cluster("old", 1, 1).await, cluster("new", 1, 1).await);
+    assert_eq!(source.export().await.unwrap().version, 1);
+    source.add_revocations(&[revocation("a")]).await.unwrap();
+    let export = source.export().await.unwrap();
+    assert_eq!(export.version, 2);
+
+    let request = ImportRequest { export: export.clone(), old_keys: Vec::new(), check_only: false };
+    let refused = target.import(request, &[(NodeName::new("n1").unwrap(), "0.5.0".to_owned())]).await;
+    assert!(matches!(refused, Err(BackendError::OlderNode(_))), "{refused:?}");
+    target.add_revocations(&[revocation("b")]).await.unwrap();
+    target.take(&export, None).await.unwrap();
+    assert_eq!(target.export().await.unwrap().revocations, ["b", "a"].map(revocation));
+
+    source.change_revocations(|all| all.remove(&revocation("a").name)).await.unwrap();
+    assert_eq!(source.get::<Revocations>(keys::REVOCATIONS).await, None);
+}
+
+#[tokio::test]
+async fn the_list_of_revocations_is_limited_to_a_size_that_the_store_accepts() {
+    let cluster = cluster("c", 1, 1).await;
+    let all = Vec::from_iter((0..MAX_REVOCATIONS).map(|number| revocation(&number.to_string())));
+    cluster.add_revocations(&all).await.unwrap();
+    let error = cluster.add_revocations(&[revocation("more")]).await.unwrap_err();
+    assert!(error.to_string().contains("at most 1000 names"), "{error}");
+}
+
+#[tokio::test]
+async fn revocations_are_written_back_after_the_store_has_lost_them() {
+    let cluster = cluster("c", 1, 1).await;
+    cluster.add_revocations(&[revocation("a")]).await.unwrap();
+    let before = Arc::new(cluster.all().await);
+    cluster.commit(Txn::new().delete(keys::REVOCATIONS)).await.unwrap();
+    losses::handle(&cluster, before).await.unwrap();
+    assert_eq!(cluster.export().await.unwrap().revocations, [revocation("a")]);
 }

@@ -13,6 +13,7 @@ use crate::support::{
     node::{self, Node},
     person::{MARKER, assert_sealed, customers, rows, write},
     plane::data_plane_of,
+    tokens::secret_variable,
 };
 
 const OLD_SECRET: &str = "oooooooooooooooooooooooooooooooo";
@@ -25,6 +26,7 @@ const FEEDS: usize = 10;
 fn tenure(bed: &Bed, node: usize, line: &str) -> (i32, String) {
     let mut command = Command::new(program());
     command.args(line.split_whitespace()).env("TENURE_SERVER", bed.fleet.api(node).address().to_string());
+    command.envs(secret_variable(bed.fleet.plan_of(node)));
     let output = command.current_dir(bed.fleet.dir()).output().expect("the command runs");
     (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
 }
@@ -147,7 +149,7 @@ async fn a_failed_or_interrupted_import_can_be_retried() {
     for (text, words) in [
         (export[..export.len() / 2].to_owned(), "the file is truncated"),
         (flow.to_string(), "the file is not from `tenure cluster export`"),
-        (export.replace("\"version\":1", "\"version\":2"), "format version 2"),
+        (export.replace("\"version\":1", "\"version\":3"), "format version 3"),
         (export.clone(), "--old-secret-file"),
     ] {
         open.write("backup.json", text);

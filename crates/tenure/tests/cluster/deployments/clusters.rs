@@ -20,6 +20,7 @@ use tenure_testbed::port::free_address;
 use tokio::time::sleep;
 
 use crate::support::cluster::{OBSERVATION_PERIOD, TIMEOUT, program};
+use crate::support::tokens::token_for;
 
 const FEEDS: usize = 3;
 const OLD_SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -35,7 +36,7 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let dir = tempfile::tempdir().expect("a directory");
-        let fleet = Fleet::new(&program(), dir.path());
+        let fleet = Fleet::new(&program(), dir.path()).with_tokens(token_for);
         Site { fleet, feeds: FeedServer::start(&FeedPlan::new(FEEDS)).expect("a feed server"), dir }
     }
 

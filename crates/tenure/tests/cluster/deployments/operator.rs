@@ -5,13 +5,16 @@ use std::{process::Command, time::Duration};
 use reqwest::Method;
 use tokio::time::{Instant, sleep};
 
-use crate::support::cluster::{Bed, TIMEOUT, program};
+use crate::support::{
+    cluster::{Bed, TIMEOUT, program},
+    tokens::secret_variable,
+};
 
 /// Runs a command against a node. Returns its exit code and all of its output.
 pub(super) fn run(bed: &Bed, node: usize, line: &str) -> (i32, String) {
     let mut command = Command::new(program());
     command.args(line.split_whitespace()).env("TENURE_SERVER", bed.fleet.api(node).address().to_string());
-    let output = command.output().expect("the command runs");
+    let output = command.envs(secret_variable(bed.fleet.plan_of(node))).output().expect("the command runs");
     (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
 }
 

@@ -23,6 +23,7 @@ use tokio::{
 };
 
 use crate::support::cluster::{Bed, TIMEOUT, figure, program, until};
+use crate::support::tokens::signed_with;
 
 const FEEDS: usize = 6;
 
@@ -140,8 +141,9 @@ async fn a_server_is_not_ready_if_its_secret_differs_from_that_of_the_running_se
     bed.fleet.start(changed).expect("the process starts");
     let (client, url) =
         (http::plain().build().expect("a client"), format!("http://{}/readyz", bed.fleet.api(changed).address()));
+    let token = signed_with(&new).expect("a token");
     until("/readyz names the cause and the fix", TIMEOUT, || async {
-        let Ok(response) = client.get(&url).send().await else { return false };
+        let Ok(response) = client.get(&url).bearer_auth(&token).send().await else { return false };
         assert!(!response.status().is_success(), "a server with another secret is ready");
         response.text().await.is_ok_and(|text| {
             text.contains("secret differs from that of the running server") && text.contains("NEW OLD")

@@ -98,3 +98,23 @@ async fn a_node_can_advertise_to_a_director_that_uses_a_custom_tls_certificate()
     let api = all.fleet.plan_of(node).api.to_string();
     until("the other director lists the node", TIMEOUT, || std::future::ready(output(&mut curl).contains(&api))).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn directors_on_loopback_require_a_token_that_local_processes_sign_with_the_secret() {
+    let mut all = Federation::planned(2);
+    (0..2).for_each(|n| all.set(n, "TENURE_SECRET", SECRET));
+    all.restart_all().await;
+    assert!(all.ask(0, "/v1/ads").await.starts_with("401"));
+
+    let node =
+        all.fleet.plan(&["--directors", &all.urls[0]], &[("TENURE_SECRET".to_owned(), SECRET.to_owned())]).unwrap();
+    all.fleet.plan_mut(node).join.clear();
+    all.fleet.start(node).unwrap();
+    let plan = all.fleet.plan_of(node);
+    let advertise =
+        format!("director advertise files --url http://{} --serves /data/eu --directors {}", plan.api, all.urls[0]);
+    let _service = plan.start_with(advertise.split(' ').map(Into::into).collect()).unwrap();
+    let list = format!("director ads --directors {}", all.urls[1]);
+    let has_both = async || [plan.name.as_str(), "/data/eu"].iter().all(|word| tenure(&list).contains(word));
+    until("the other director lists the node and the service", TIMEOUT, has_both).await;
+}

@@ -149,8 +149,8 @@ async fn sigterm_passes_the_backlogs_to_the_next_holder() {
     assert_stored_in_order(live.finish("SIGTERM and a new empty disk").await);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn sigterm_hands_over_backlogs_in_a_cluster_that_uses_a_cluster_secret() {
+/// Runs the feeds on a server and a worker that have a cluster secret. A second worker is configured, but not started.
+async fn with_a_secret() -> LiveBed {
     let mut live = LiveBed::without_flows(LivePlan { roles: &[], ..plan() }).await;
     for role in ["server", "worker", "worker"] {
         let node = live.bed.plan(role);
@@ -159,6 +159,12 @@ async fn sigterm_hands_over_backlogs_in_a_cluster_that_uses_a_cluster_secret() {
     live.bed.start(0).await;
     live.bed.start(WORKER).await;
     live.run(0..FEEDS).await;
+    live
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigterm_hands_over_backlogs_in_a_cluster_that_uses_a_cluster_secret() {
+    let mut live = with_a_secret().await;
     let waiting = fill_backlogs(&mut live).await;
     live.bed.start(2).await;
     retire_worker(&mut live).await;
@@ -169,9 +175,8 @@ async fn sigterm_hands_over_backlogs_in_a_cluster_that_uses_a_cluster_secret() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigterm_passes_the_backlogs_to_a_node_of_release_0_5_0_and_back() {
-    let mut live = LiveBed::start(plan()).await;
+    let (mut live, old) = (with_a_secret().await, 2);
     let waiting = fill_backlogs(&mut live).await;
-    let old = live.bed.plan("worker");
     live.bed.fleet.plan_mut(old).program = released("0.5.0");
     live.bed.start(old).await;
     retire_worker(&mut live).await;

@@ -14,6 +14,7 @@ use tenure_fleet::client::Api;
 use tenure_testbed::port::free_address;
 
 use crate::support::cluster::{TIMEOUT, figure, program, until};
+use crate::support::tokens::signed_with;
 
 /// Returns the full path of a file, given its path from the repository's root.
 pub(super) fn source(path: &str) -> PathBuf {
@@ -131,7 +132,9 @@ impl Deployment {
     }
 
     pub(super) fn api(&self, host: &str) -> Api {
-        Api::at(self.address(host, 7070)).with_timeout(Duration::from_secs(10))
+        let secret = self.containers.get(host).and_then(|container| container.env.get("TENURE_SECRET")).cloned();
+        let api = Api::at(self.address(host, 7070)).with_timeout(Duration::from_secs(10));
+        api.with_tokens(move || signed_with(secret.as_ref()?))
     }
 
     /// Replaces every `host:port` in `text` with its loopback addresses. Panics on an unknown `host:port`, so that no

@@ -1,0 +1,94 @@
+//! A verified API token, which can expire or be revoked while its request is being served.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{body::Body, http::StatusCode};
+use futures_util::StreamExt as _;
+use tenure_control::store_entry::revocations::Revocations;
+use tenure_identity::{
+    Identity,
+    access::{Access, InvalidToken, day},
+};
+use tokio::time::sleep;
+
+use crate::{problem::Problem, store_view::StoreView};
+
+/// How often the token of an open stream is checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An API token that was signed with the cluster secret, and had not expired when its request arrived.
+pub(super) struct Bearer {
+    pub(super) access: Access,
+    token: String,
+    identity: Arc<Identity>,
+    store_view: Option<StoreView>,
+}
+
+impl Bearer {
+    pub(super) fn verify(
+        token: String,
+        identity: &Arc<Identity>,
+        store_view: Option<StoreView>,
+    ) -> Result<Bearer, Problem> {
+        Ok(Bearer { access: access_of(&token, identity)?, token, identity: Arc::clone(identity), store_view })
+    }
+
+    /// Fails if the token is revoked, or if the store does not confirm that it is not.
+    pub(super) async fn check_not_revoked(&self) -> Result<(), Problem> {
+        let Some((view, created_ms)) = self.revocable() else { return Ok(()) };
+        self.check_among(view.revocations().await, created_ms)
+    }
+
+    /// Fails if this node knows that the token is revoked, or has never read the revocations. This keeps a node
+    /// monitored during an outage of the store.
+    pub(super) async fn check_not_known_revoked(&self) -> Result<(), Problem> {
+        let Some((view, created_ms)) = self.revocable() else { return Ok(()) };
+        self.check_among(view.last_known_revocations().await, created_ms)
+    }
+
+    /// Ends `stream` once a new request with this token would be rejected.
+    pub(super) fn limit(self, stream: Body) -> Body {
+        if self.revocable().is_none() {
+            return stream;
+        }
+        Body::from_stream(stream.into_data_stream().take_until(async move {
+            while access_of(&self.token, &self.identity).is_ok() && self.check_not_revoked().await.is_ok() {
+                sleep(RECHECK_INTERVAL).await;
+            }
+        }))
+    }
+
+    fn revocable(&self) -> Option<(&StoreView, i64)> {
+        self.store_view.as_ref().zip(self.access.origin.revocable_since())
+    }
+
+    fn check_among(&self, revocations: Option<Arc<Revocations>>, created_ms: i64) -> Result<(), Problem> {
+        match revocations {
+            Some(all) if all.covers(&self.access.name, created_ms) => {
+                Err(unauthorized(&format!("the API token {} has been revoked", self.access.name)))
+            }
+            Some(_) => Ok(()),
+            None => Err(Problem::retry_later(
+                "token_unconfirmed",
+                "this node cannot read the cluster's store, so it cannot check whether the API token has been revoked",
+            )
+            .hint("running flows continue; retry, or run `tenure cluster status` on a node, where it needs no token")),
+        }
+    }
+}
+
+fn access_of(token: &str, identity: &Identity) -> Result<Access, Problem> {
+    Access::check(token, &identity.now().secrets, &day(0)).map_err(|invalid| match invalid {
+        InvalidToken::Malformed => unauthorized("the API token is malformed"),
+        InvalidToken::Foreign => unauthorized("the API token was not signed with this cluster's secret"),
+        InvalidToken::Expired(day) => unauthorized(&format!("the API token has expired; it was valid until {day}")),
+    })
+}
+
+/// Returns the error for a request that has no valid API token.
+pub(super) fn unauthorized(detail: &str) -> Problem {
+    Problem::new(StatusCode::UNAUTHORIZED, "token_required", detail).hint(
+        "create an API token with `tenure token NAME` on a node, then send it as `Authorization: Bearer TOKEN`, set \
+         TENURE_TOKEN, or enter it as the password in a browser",
+    )
+}

@@ -1,0 +1,32 @@
+//! The operations that the API needs to revoke API tokens, and to check them.
+
+use futures_util::future::BoxFuture;
+use tenure_control::store_entry::revocations::{Revocation, Revocations};
+
+use super::{BackendError, Caller};
+
+/// The changes of revocations, which only a server makes.
+pub trait RevocationBackend: Send + Sync {
+    /// Revokes the tokens named `name` that were created until now, or until `through_ms` if that is later.
+    fn revoke(
+        &self,
+        name: String,
+        through_ms: Option<i64>,
+        caller: Caller,
+    ) -> BoxFuture<'_, Result<Revocation, BackendError>>;
+
+    /// Removes the revocation of `name`, and returns it.
+    fn reinstate(&self, name: String) -> BoxFuture<'_, Result<Revocation, BackendError>>;
+}
+
+/// The records on which a server or a worker bases its decision to accept a request.
+pub trait AccessBackend: Send + Sync {
+    /// Reads the revocations from the store. The result includes every revocation that any server has confirmed.
+    fn read_revocations(&self) -> BoxFuture<'_, Result<Revocations, BackendError>>;
+
+    /// Returns the revocations as of this node's last contact with the store, or `None` if it does not know them.
+    fn last_known_revocations(&self) -> Option<Revocations>;
+
+    /// Returns whether the cluster has a node that sends no API token on loopback, or `None` if that is not known yet.
+    fn has_tokenless_nodes(&self) -> Option<bool>;
+}

@@ -1,0 +1,50 @@
+//! Handles the API requests that revoke API tokens and reinstate them.
+
+use futures_util::future::BoxFuture;
+use tenure_control::store_entry::revocations::{Revocation, compat};
+
+use super::ServerBackend;
+use crate::{
+    backend::{BackendError, Caller, tokens::RevocationBackend},
+    records::core_revision,
+    runtime::backup::Backups,
+};
+
+impl RevocationBackend for ServerBackend {
+    fn revoke(
+        &self,
+        name: String,
+        through_ms: Option<i64>,
+        caller: Caller,
+    ) -> BoxFuture<'_, Result<Revocation, BackendError>> {
+        Box::pin(async move {
+            self.check_admitted()?;
+            self.catch_up().await?;
+            if let Some(unread) = compat::ignored_by(self.read_model.snapshot().records().versions()) {
+                return Err(BackendError::OlderNode(unread));
+            }
+            let stamp = self.stamp(caller);
+            let revocation = Revocation { name, through_ms: stamp.at_ms.max(through_ms.unwrap_or(0)), stamp };
+            Backups::of(self).change_revocations(|all| all.add(&revocation)).await?;
+            drop(self.catch_up().await);
+            Ok(revocation)
+        })
+    }
+
+    fn reinstate(&self, name: String) -> BoxFuture<'_, Result<Revocation, BackendError>> {
+        Box::pin(async move {
+            let removed = Backups::of(self).change_revocations(|all| all.remove(&name)).await?;
+            drop(self.catch_up().await);
+            removed.ok_or(BackendError::NotFound { kind: "revocation", name })
+        })
+    }
+}
+
+impl ServerBackend {
+    /// Waits until this server's view of the cluster includes every commit so far.
+    async fn catch_up(&self) -> Result<(), BackendError> {
+        let now = Backups::of(self).read(Vec::new()).await?;
+        self.wait_for_revision(core_revision(now.at)).await;
+        Ok(())
+    }
+}
