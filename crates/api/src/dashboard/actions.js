@@ -85,13 +85,16 @@ function drainEffects(name) {
 
 /**
  * Returns a button for the flow or node in the panel or, if `flows` is given, for those that the action applies to.
- * Returns false if it applies to none.
+ * Returns false if it applies to none, or if the API token is read-only.
  */
 export function actionButton(verb, flows) {
   const { label, appliesTo } = FLOW_ACTIONS[verb] ?? NODE_ACTIONS[verb];
   const applicable = flows?.filter(appliesTo).length;
-  return applicable !== 0 && !cluster.isLabelled && element("button", { "data-action": verb, "data-found": flows != null }, `${label}${flows ? ` ${number(applicable)}` : ""} …`);
+  return applicable !== 0 && !cluster.isReadOnly && element("button", { "data-action": verb, "data-found": flows != null }, `${label}${flows ? ` ${number(applicable)}` : ""} …`);
 }
+
+/** Returns a button for the catalog on the page, or false if the API token is read-only. */
+export const catalogButton = (verb, label, subject) => !cluster.isReadOnly && element("button", { "data-catalog-action": verb, "data-subject": subject }, label);
 
 /** Makes every action button open a confirmation dialog. */
 export function watchActions() {

@@ -1,6 +1,6 @@
 // The catalog page: a catalog's rollout, its last read, its bad rows, the removals that it holds back, and its history.
 
-import { confirmRequest } from "./actions.js";
+import { catalogButton, confirmRequest } from "./actions.js";
 import { address, catalogLink, flowLink, flowLinks, searchLink, withParams } from "./address.js";
 import { catalogProblems, request, scheduleRead } from "./cluster.js";
 import { byId, element, show, withCode } from "./dom.js";
@@ -77,12 +77,10 @@ function lastRead({ removing, read_age_ms: age }) {
   return age == null ? "not yet" : `${duration(age)} ago`;
 }
 
-const button = (verb, label, digest) => element("button", { "data-catalog-action": verb, "data-subject": digest }, label);
-
 function details(catalog, past) {
   return element(
     "div",
-    element("div.bar", element("h2", catalog.name), searchLink(`catalog=${catalog.name}`, `Show ${count(catalog.flows, "flow")}`), !catalog.removing && button("read", "Read now …")),
+    element("div.bar", element("h2", catalog.name), searchLink(`catalog=${catalog.name}`, `Show ${count(catalog.flows, "flow")}`), !catalog.removing && catalogButton("read", "Read now …")),
     rolloutSection(catalog, past?.rollback_to),
     element("div", readState(catalog), catalog.notices?.map((notice) => element("p.box.notable", withCode(notice)))),
     element("div", catalog.removals && heldRemovals(catalog)),
@@ -109,7 +107,7 @@ const heldRemovals = ({ removals, flows }) =>
     element("b", `The removal of ${number(removals.count)} of ${count(flows, "flow")} needs approval`),
     element("p.remedy", "The rows of these flows are missing. If the rows were deleted by accident, restore them. The flows are kept until you approve."),
     element("p.flows", flowLinks(removals)),
-    button("removals", `Approve ${count(removals.count, "removal")} …`, removals.digest),
+    catalogButton("removals", `Approve ${count(removals.count, "removal")} …`, removals.digest),
   );
 
 /** Returns the flows that the catalog will remove without approval. */
@@ -122,7 +120,7 @@ function missingRows(catalog) {
   const due = dueForRemoval(catalog).length;
   return (
     rows.length > 0 && [
-      element("div.bar", element("h3", "Flows without a row"), due > 0 && button("prune", `Remove ${count(due, "flow")} now …`)),
+      element("div.bar", element("h3", "Flows without a row"), due > 0 && catalogButton("prune", `Remove ${count(due, "flow")} now …`)),
       table(["Flow", "What happens next"], rows.map((row) => [flowLink(row.flow), row.detail])),
     ]
   );

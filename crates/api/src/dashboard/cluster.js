@@ -13,6 +13,10 @@ export const cluster = {
   status: null,
   /** Whether the API token has labels. Such a token can read its own flows, and nothing about nodes or catalogs. */
   isLabelled: false,
+  /** Whether the API token is read-only. The page then offers no actions and no records. */
+  isReadOnly: false,
+  /** The error of the last poll, if the node has rejected the API token or could not check it. */
+  tokenError: null,
   /** The time of the last successful poll, and the time after which its data counts as stale. */
   readAt: 0,
   freshUntil: 0,
@@ -42,6 +46,7 @@ export async function request(path, body, timeout = body ? 120_000 : 10_000) {
   const post = body && { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
   const response = await fetch(path, { ...post, signal: AbortSignal.timeout(timeout) });
   if (!response.ok) throw await apiError(response);
+  cluster.isReadOnly = response.headers.has("tenure-read-only");
   return response.json().catch(() => ({}));
 }
 
@@ -118,9 +123,10 @@ async function read() {
     for (const { name, labels, backlog } of dead) {
       if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, backlog, state: "gone", flows: 0, weight: 0 });
     }
-    Object.assign(cluster, { nodes, status, readAt: Date.now(), error: null });
+    Object.assign(cluster, { nodes, status, readAt: Date.now(), error: null, tokenError: null });
   } catch (error) {
     cluster.error = error.message;
+    if (["token_required", "token_unconfirmed"].includes(error.code)) cluster.tokenError = error;
   }
   [isReading, endedAt] = [false, performance.now()];
   if (!cluster.error) lastReadDuration = endedAt - startedAt;

@@ -3,7 +3,7 @@
 
 import { catalogLink, searchLink } from "./address.js";
 import { catalogProblems, cluster } from "./cluster.js";
-import { byId, element, show, withCode } from "./dom.js";
+import { byId, element, errorText, show, withCode } from "./dom.js";
 import { age, backlogText, capitalised, catalogCondition, clock, count, summaryLabel, summaryText, throughput } from "./format.js";
 
 /** Maximum number of catalog problems below the headline. The Problems section lists all of them. */
@@ -31,6 +31,21 @@ export function showHeadline(summary) {
   );
   document.title = (!quorum ? "NO QUORUM · " : worst?.condition === "needs_you" ? `(${worst.flows}) ` : "") + "Tenure";
   showIcon(condition);
+}
+
+/** Explains why the page shows no data: the node has rejected the API token, or could not check it. */
+export function showTokenError() {
+  const isRejected = cluster.tokenError.code === "token_required";
+  const sentence = isRejected ? "Your API token is no longer valid" : "The cluster's store is unavailable";
+  byId("dialog").close();
+  show(
+    byId("headline"),
+    element("h1.needs_you", { "aria-live": "assertive" }, sentence),
+    element("p", errorText(cluster.tokenError)),
+    isRejected && element("p", withCode("Reload the page to enter a new token, or restart `tenure proxy` with one.")),
+  );
+  document.title = `${sentence} · Tenure`;
+  showIcon("needs_you");
 }
 
 /** Chooses the headline's sentence and colour. `worst` is the worst group of flows that are not running, if there is one. */
@@ -68,8 +83,9 @@ function showIcon(condition) {
 
 /** Shows which server the data comes from. If the data is stale, greys out the page and links to other nodes. */
 export function showFreshness() {
-  const isStale = cluster.readAt > 0 && Date.now() > cluster.freshUntil;
+  const isStale = cluster.readAt > 0 && !cluster.tokenError && Date.now() > cluster.freshUntil;
   document.body.classList.toggle("stale", isStale);
+  if (cluster.tokenError) return show(byId("freshness"));
   if (!cluster.readAt) return show(byId("freshness"), cluster.error && element("span.bad", `Cannot load the cluster state: ${cluster.error}`));
   const { answered_by: server } = cluster.status;
   if (!isStale) return show(byId("freshness"), element("span.live", "Live", server && element("small", ` from ${server}`)));

@@ -9,7 +9,7 @@ import { cluster, startPolling, summarise } from "./cluster.js";
 import { byId } from "./dom.js";
 import { listen, showActivity } from "./events.js";
 import { watchGaps } from "./gaps.js";
-import { showFreshness, showHeadline } from "./headline.js";
+import { showFreshness, showHeadline, showTokenError } from "./headline.js";
 import { showFewer, showList, showMore } from "./list.js";
 import { COLOURS, groupings, showMap, showMapTools, watchMap } from "./map.js";
 import { showPanel } from "./panel.js";
@@ -25,6 +25,8 @@ function render() {
   const query = params.get("q") ?? "";
   if (document.activeElement !== byId("search")) byId("search").value = query;
   showFreshness();
+  document.body.classList.toggle("locked-out", cluster.tokenError != null);
+  if (cluster.tokenError) return showTokenError();
   if (!cluster.readAt) return;
   searchFor(query);
   document.body.classList.toggle("searching", search.isActive);

@@ -88,8 +88,7 @@ function flowDetails(flow) {
 }
 
 const operatorSections = (flow) => [
-  liveRecords(flow.id),
-  rejectedRecords(flow.id),
+  !cluster.isReadOnly && [liveRecords(flow.id), rejectedRecords(flow.id)],
   flowHistory(flow),
   element("h3", "Placement history"),
   element("ol.past", [...flow.past].reverse().map((assignment, index) => assignmentItem(assignment, index === 0 && flow.node === assignment.node))),

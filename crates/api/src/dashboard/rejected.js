@@ -41,12 +41,7 @@ function content(shown) {
 
 function problem(error) {
   if (error.code === "no_database") return element("p.box.notable", withCode(capitalised(error.message)));
-  if (error.code !== "read_only_token") return element("p.box.needs_you", "Cannot load the rejected records: ", errorText(error));
-  return element(
-    "div.box.notable",
-    element("b", "Your API token is read-only"),
-    element("p.remedy", withCode("Rejected records contain customers' data, so a read-only token cannot show or replay them. Create a token with `tenure token NAME`, without `--read-only`.")),
-  );
+  return element("p.box.needs_you", "Cannot load the rejected records: ", errorText(error));
 }
 
 function progress({ id, replay: { all, remaining, through, hasEnded, error }, page }) {

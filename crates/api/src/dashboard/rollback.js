@@ -1,5 +1,6 @@
 // The dialog that rolls a catalog back. It shows the result of a dry run before it asks for confirmation.
 
+import { catalogButton } from "./actions.js";
 import { request } from "./cluster.js";
 import { dryRun } from "./diff.js";
 import { element, errorText, show } from "./dom.js";
@@ -7,7 +8,7 @@ import { element, errorText, show } from "./dom.js";
 /** If the dry run takes longer than this many milliseconds, the user can confirm without it. The list may be unreachable. */
 const PREVIEW_TIMEOUT = 5000;
 
-export const rollbackButton = (version, label) => element("button", { "data-catalog-action": "rollback", "data-subject": version }, label);
+export const rollbackButton = (version, label) => catalogButton("rollback", label, version);
 
 /** Shows the dry run in `place`, and returns whether the rollback can be sent. */
 async function preview(name, to, place) {

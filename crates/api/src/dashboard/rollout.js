@@ -1,5 +1,6 @@
 // The progress of a catalog's changes, which reach running flows in groups called waves, and the actions that control it.
 
+import { catalogButton } from "./actions.js";
 import { flowLink, flowLinks } from "./address.js";
 import { element } from "./dom.js";
 import { capitalised, count, number } from "./format.js";
@@ -13,7 +14,6 @@ const STATES = {
   stopped: ["needs_you", "stopped"],
 };
 
-const button = (verb, label, digest) => element("button", { "data-catalog-action": verb, "data-subject": digest }, label);
 const failedWaves = (catalog) => [catalog.failed_wave, ...(catalog.earlier_failed_waves ?? [])].filter(Boolean);
 const changesOf = (wave) => (wave.fields?.length ? `Changes to ${wave.fields.join(", ")}` : "Changes");
 
@@ -44,7 +44,7 @@ function versionBox(catalog, rollbackTo) {
       rollout && progress(rollout),
       paused && element("p.remedy", "The catalog is paused, so its existing flows are not changed.", waiting > 0 && ` ${count(waiting, "change is", "changes are")} waiting.`),
     ),
-    element("div.buttons", paused ? button("resume", "Resume …") : button("pause", "Pause …"), rollbackTo != null && rollbackButton(rollbackTo, `Roll back to version ${rollbackTo} …`)),
+    element("div.buttons", paused ? catalogButton("resume", "Resume …") : catalogButton("pause", "Pause …"), rollbackTo != null && rollbackButton(rollbackTo, `Roll back to version ${rollbackTo} …`)),
   );
 }
 
@@ -66,7 +66,7 @@ const pendingWave = ({ flows, digest, waits_for: harms }) =>
     { "data-key": "pending" },
     element("b", `Checking a wave of ${count(flows, "flow")}`),
     element("p.remedy", "The wave passes once its flows store what they stored before the change.", harms.length > 0 && " So far:"),
-    harms.length > 0 && [harmList(harms), button("skip", "Continue without waiting …", digest)],
+    harms.length > 0 && [harmList(harms), catalogButton("skip", "Continue without waiting …", digest)],
   );
 
 const failedWave = (wave, canRollBack) =>
@@ -77,7 +77,7 @@ const failedWave = (wave, canRollBack) =>
     wave.harms ? harmList(wave.harms, wave.count) : element("p.remedy", "These flows were changed first, and are not running."),
     element("p.flows", "Affected: ", flowLinks(wave)),
     element("p.remedy", `${changesOf(wave)} are held back. Open a flow to find the cause, then ${canRollBack ? "fix the template or roll back" : "fix the template or the rows"}.`),
-    button("changes", "Continue anyway …", wave.digest),
+    catalogButton("changes", "Continue anyway …", wave.digest),
   );
 
 const harmedFlows = (harmed) =>

@@ -1,7 +1,7 @@
 // The dialog that changes the position from which a flow reads its feed.
 
 import { confirmRequest } from "./actions.js";
-import { request } from "./cluster.js";
+import { cluster, request } from "./cluster.js";
 import { byId, element, errorText, show, withCode } from "./dom.js";
 import { capitalised } from "./format.js";
 import { openFlow, readOpenFlow } from "./panel.js";
@@ -43,8 +43,8 @@ function confirmSeek({ id, position, desired }) {
 
 const canSeek = ({ source, codec }) => Boolean(source?.nats || source?.kafka) || Object.values(codec ?? {}).some((settings) => settings?.position != null);
 
-/** Returns the button that opens the dialog, or false if the flow has no position. */
-export const seekButton = (flow) => canSeek(flow.spec ?? {}) && element("button", { "data-seek": true }, "Seek …");
+/** Returns the button that opens the dialog, or false if the flow has no position or the API token is read-only. */
+export const seekButton = (flow) => !cluster.isReadOnly && canSeek(flow.spec ?? {}) && element("button", { "data-seek": true }, "Seek …");
 
 /** Makes the button open the dialog. */
 export function watchSeek() {

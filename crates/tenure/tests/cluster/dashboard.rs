@@ -5,6 +5,7 @@ mod gaps;
 mod protected;
 mod repairs;
 mod rollouts;
+mod tokens;
 
 use std::process::Command;
 
@@ -32,6 +33,13 @@ fn assert_no_browser_errors(page: &Page) {
 /// Asserts that no part of [`MARKUP`] has become an element.
 async fn assert_no_markup(page: &mut Page) {
     assert_eq!(page.eval("document.querySelectorAll('img, u').length").await, 0);
+}
+
+/// Asserts that the page has no button for a request that a read-only token cannot make.
+async fn assert_no_actions(page: &mut Page) {
+    let buttons = "[data-action], [data-catalog-action], [data-seek], [data-tail], [data-rejected]";
+    let labels = page.eval(&format!("[...document.querySelectorAll('{buttons}')].map((it) => it.innerText)")).await;
+    assert_eq!(labels, json!([]));
 }
 
 /// Clicks the first element that matches a CSS selector.

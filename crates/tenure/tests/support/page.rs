@@ -18,16 +18,49 @@ pub(crate) struct Page {
     calls: u64,
     /// Problems that the browser reported: script errors, missing files and Content Security Policy violations.
     pub(crate) complaints: Vec<String>,
+    /// What the user enters at the next password prompt. Without a password, the user cancels the prompt.
+    pub(crate) password: Option<String>,
+    /// The number of password prompts so far.
+    pub(crate) prompts: usize,
     // Declared last, so that the browser is dropped after the connection to it.
     _browser: Chromium,
 }
 
 impl Page {
     pub(crate) async fn open(url: &str) -> Page {
+        let mut page = Page::blank().await;
+        page.go_to(url).await;
+        page
+    }
+
+    /// Opens a page over HTTPS as a user who accepts its certificate, and enters `password` at the prompt.
+    pub(crate) async fn log_in(url: &str, password: &str) -> Page {
+        let mut page = Page::blank().await;
+        page.password = Some(password.to_owned());
+        page.call("Security.setIgnoreCertificateErrors", json!({ "ignore": true })).await;
+        page.call("Fetch.enable", json!({ "handleAuthRequests": true })).await;
+        page.go_to(url).await;
+        page
+    }
+
+    pub(crate) async fn go_to(&mut self, url: &str) {
+        let outcome = self.call("Page.navigate", json!({ "url": url })).await;
+        assert!(outcome["errorText"].is_null(), "{url}: {outcome}");
+    }
+
+    async fn blank() -> Page {
         let browser = Chromium::start();
         let stream = TcpStream::connect(browser.address()).await.expect("the browser listens");
         let (socket, _) = client_async(browser.endpoint(), stream).await.expect("the browser answers");
-        let mut page = Page { socket, session: None, calls: 0, complaints: Vec::new(), _browser: browser };
+        let mut page = Page {
+            socket,
+            session: None,
+            calls: 0,
+            complaints: Vec::new(),
+            password: None,
+            prompts: 0,
+            _browser: browser,
+        };
         let target = page.call("Target.createTarget", json!({ "url": "about:blank" })).await["targetId"].clone();
         let attached = page.call("Target.attachToTarget", json!({ "targetId": target, "flatten": true })).await;
         page.session = attached["sessionId"].as_str().map(str::to_owned);
@@ -35,27 +68,48 @@ impl Page {
             page.call(domain, json!({})).await;
         }
         page.screen(1440, 900, "light").await;
-        page.call("Page.navigate", json!({ "url": url })).await;
         page
     }
 
-    async fn call(&mut self, method: &str, params: Value) -> Value {
+    /// Sends a command, and returns its ID.
+    async fn send(&mut self, method: &str, params: Value) -> u64 {
         self.calls += 1;
         let mut call = json!({ "id": self.calls, "method": method, "params": params });
         if let Some(session) = &self.session {
             call["sessionId"] = json!(session);
         }
         self.socket.send(Message::text(call.to_string())).await.expect("the browser listens");
+        self.calls
+    }
+
+    /// Continues a request that the browser has paused, and answers its password prompt.
+    async fn continue_request(&mut self, event: &Value) {
+        let id = &event["params"]["requestId"];
+        if event["method"] == "Fetch.requestPaused" {
+            self.send("Fetch.continueRequest", json!({ "requestId": id })).await;
+        } else if event["method"] == "Fetch.authRequired" {
+            self.prompts += 1;
+            let answer = match self.password.take() {
+                Some(password) => json!({ "response": "ProvideCredentials", "username": "me", "password": password }),
+                None => json!({ "response": "CancelAuth" }),
+            };
+            self.send("Fetch.continueWithAuth", json!({ "requestId": id, "authChallengeResponse": answer })).await;
+        }
+    }
+
+    async fn call(&mut self, method: &str, params: Value) -> Value {
+        let id = self.send(method, params).await;
         let response = async {
             loop {
                 let message =
                     self.socket.next().await.expect("the browser keeps the connection open").expect("a message");
                 let Ok(mut reply) = serde_json::from_slice::<Value>(&message.into_data()) else { continue };
-                if reply["id"] == self.calls {
+                if reply["id"] == id {
                     assert!(reply["error"].is_null(), "{method}: {reply}");
                     return reply["result"].take();
                 }
                 self.complaints.extend(problem(&reply));
+                self.continue_request(&reply).await;
             }
         };
         tokio::time::timeout(RESPONSE_TIMEOUT, response)

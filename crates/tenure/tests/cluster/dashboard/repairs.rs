@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::upstream::Upstream;
 
-use super::{MARKUP, assert_no_browser_errors, assert_no_markup, click, protected::ProtectedNode, type_text};
+use super::{MARKUP, assert_no_browser_errors, assert_no_markup, click, type_text};
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, until},
-    node::{Node, flow, increasing, records},
+    node::{Node, flow},
     page::Page,
 };
 
@@ -109,26 +109,4 @@ async fn a_seek_from_the_dashboard_requires_confirmation() {
     page.shows("dialog", &[&format!("is now after {MARKUP}")], TIMEOUT).await;
     assert_no_markup(&mut page).await;
     assert_no_browser_errors(&page);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_with_a_read_only_token_cannot_view_rejected_records() {
-    let upstream = Upstream::sending(records(1..4) + "not JSON\n");
-    let node = ProtectedNode::start().await;
-    node.host.write("f.json", flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" })).to_string());
-    node.run("apply -f f.json");
-    node.host.until("a record is rejected", async || !node.host.rejected().is_empty()).await;
-
-    let mut page = node.page("flow=f").await;
-    page.shows("gaps", &["% available"], TIMEOUT).await;
-    click(&mut page, "[data-rejected=show]").await;
-    page.shows("rejected", &["Your API token is read-only", "cannot show or replay", "tenure token NAME"], TIMEOUT)
-        .await;
-    assert_eq!(page.eval("document.querySelectorAll('#rejected li, [data-rejected=replay]').length").await, 0);
-
-    click(&mut page, "[data-seek]").await;
-    page.press("1").await;
-    click(&mut page, "dialog .go").await;
-    page.shows("dialog", &["Seek: failed", "is read-only", "tenure token NAME"], TIMEOUT).await;
-    assert!(!page.text("dialog").await.contains('`'));
 }

@@ -5,7 +5,9 @@ use std::{thread, time::Duration};
 use serde_json::{Value, json};
 use tenure_testbed::upstream::Upstream;
 
-use super::{MARKUP, assert_no_browser_errors, assert_no_markup, click, protected::ProtectedNode, type_text};
+use super::{
+    MARKUP, assert_no_actions, assert_no_browser_errors, assert_no_markup, click, protected::ProtectedNode, type_text,
+};
 use crate::support::{
     cluster::TIMEOUT,
     node::{Node, increasing},
@@ -173,9 +175,7 @@ async fn a_user_with_a_read_only_token_sees_who_has_acted_but_cannot_roll_back()
 
     let mut page = node.page("page=catalogs").await;
     page.shows("history", &["Applied version 2", "by command-line <u>unpaid</u> c.2"], TIMEOUT).await;
-    open_dialog(&mut page, "Roll back to version 1", &["Cannot roll back", "the API token viewer is read-only"]).await;
-    assert_eq!(page.eval("dialog.querySelector('.go').disabled").await, true);
-    page.press("Enter").await;
+    assert_no_actions(&mut page).await;
     click(&mut page, "#history a[href*='flow=c.2']").await;
     page.shows("actions", &["Suspended", "by command-line <u>unpaid</u>"], TIMEOUT).await;
     assert_no_markup(&mut page).await;
