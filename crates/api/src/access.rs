@@ -48,9 +48,9 @@ pub async fn require_token(State(settings): State<ApiSettings>, mut request: Req
         Ok(None) => return next.run(request).await,
         Err(problem) => return rejection(problem, is_of_script),
     };
-    let checked =
-        if path == "/metrics" { bearer.check_not_known_revoked().await } else { bearer.check_not_revoked().await };
-    if let Err(problem) = checked {
+    // An outage of the store is when operators most need the status of their flows.
+    let needs_store = is_mutating(request.method()) || shows_records(&path);
+    if let Err(problem) = bearer.check(needs_store).await {
         return rejection(problem, is_of_script);
     }
     log(&settings, &bearer.access, &request);
@@ -60,7 +60,7 @@ pub async fn require_token(State(settings): State<ApiSettings>, mut request: Req
         response.headers_mut().insert(READ_ONLY_HEADER, HeaderValue::from_static("true"));
     }
     let is_stream = response.status().is_success() && (is_tail(&path) || path == "/v1/events");
-    if is_stream { response.map(|stream| bearer.limit(stream)) } else { response }
+    if is_stream { response.map(|stream| bearer.limit(stream, needs_store)) } else { response }
 }
 
 /// Returns whether the caller may see facts about the whole cluster, such as the reason why this node is not ready.
@@ -68,7 +68,7 @@ pub(crate) fn is_operator(settings: &ApiSettings, request: &Request) -> impl Fut
     let authorized = authorize(settings, request);
     async move {
         match authorized {
-            Ok(Some(bearer)) => bearer.access.labels.is_empty() && bearer.check_not_known_revoked().await.is_ok(),
+            Ok(Some(bearer)) => bearer.access.labels.is_empty() && bearer.check(false).await.is_ok(),
             Ok(None) => true,
             Err(_) => false,
         }

@@ -1,7 +1,8 @@
 //! A node's knowledge of the revoked API tokens.
 //!
-//! A node that is cut off from the store cannot know what was revoked meanwhile. It therefore accepts a token only on the
-//! basis of a recent read. Requests share that read, and a node that receives none puts no load on the store.
+//! A node that is cut off from the store cannot know what was revoked meanwhile. It therefore accepts a token for a
+//! change or for records only on the basis of a recent read. Requests share that read, and a node that receives none puts
+//! no load on the store.
 
 use std::{
     fmt,

@@ -33,26 +33,21 @@ impl Bearer {
         Ok(Bearer { access: access_of(&token, identity)?, token, identity: Arc::clone(identity), store_view })
     }
 
-    /// Fails if the token is revoked, or if the store does not confirm that it is not.
-    pub(super) async fn check_not_revoked(&self) -> Result<(), Problem> {
+    /// Fails if the token is revoked. If the store does not respond, the revocations that this node has last seen decide,
+    /// unless the request `needs_store`.
+    pub(super) async fn check(&self, needs_store: bool) -> Result<(), Problem> {
         let Some((view, created_ms)) = self.revocable() else { return Ok(()) };
-        self.check_among(view.revocations().await, created_ms)
-    }
-
-    /// Fails if this node knows that the token is revoked, or has never read the revocations. This keeps a node
-    /// monitored during an outage of the store.
-    pub(super) async fn check_not_known_revoked(&self) -> Result<(), Problem> {
-        let Some((view, created_ms)) = self.revocable() else { return Ok(()) };
-        self.check_among(view.last_known_revocations().await, created_ms)
+        let revocations = if needs_store { view.revocations().await } else { view.last_known_revocations().await };
+        self.check_among(revocations, created_ms)
     }
 
     /// Ends `stream` once a new request with this token would be rejected.
-    pub(super) fn limit(self, stream: Body) -> Body {
+    pub(super) fn limit(self, stream: Body, needs_store: bool) -> Body {
         if self.revocable().is_none() {
             return stream;
         }
         Body::from_stream(stream.into_data_stream().take_until(async move {
-            while access_of(&self.token, &self.identity).is_ok() && self.check_not_revoked().await.is_ok() {
+            while access_of(&self.token, &self.identity).is_ok() && self.check(needs_store).await.is_ok() {
                 sleep(RECHECK_INTERVAL).await;
             }
         }))

@@ -331,7 +331,7 @@ async fn a_list_of_revocations_is_used_for_only_one_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_cut_off_uses_its_last_known_revocations_only_for_monitoring() {
+async fn a_node_that_is_cut_off_uses_its_last_known_revocations_only_for_status_requests() {
     let identity = with_secret(false).identity.unwrap();
     for (last_known, origin, expected) in [
         (Some(revoked("ci")), Origin::Undated, (503, 401)),
@@ -343,10 +343,7 @@ async fn a_node_that_is_cut_off_uses_its_last_known_revocations_only_for_monitor
         let access = Access { origin, ..Access::new(AccessRole::Read, "ci".to_owned(), day(1)) };
         let bearer = Bearer::verify(access.token(&secrets(SECRET)).unwrap(), &identity, Some(view)).unwrap();
         let status = |checked: Result<(), Problem>| checked.map_or_else(|problem| problem.status, |()| 200);
-        assert_eq!(
-            (status(bearer.check_not_revoked().await), status(bearer.check_not_known_revoked().await)),
-            expected
-        );
+        assert_eq!((status(bearer.check(true).await), status(bearer.check(false).await)), expected);
     }
 }
 

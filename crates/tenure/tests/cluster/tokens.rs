@@ -157,12 +157,11 @@ async fn a_node_without_quorum_does_not_accept_a_token_that_was_revoked_in_its_a
         .await;
 
     cluster.fleet.kill(1).expect("the node is killed");
-    until("the store is unavailable", TIMEOUT, async || cluster.status(0, &monitor, "/v1/flows").await == 503).await;
-    assert_eq!(cluster.status(0, &revoked, "/v1/flows").await, 503);
-    assert_eq!(
-        [cluster.status(0, &revoked, "/metrics").await, cluster.status(0, &monitor, "/metrics").await],
-        [401, 200]
-    );
+    let records = "/v1/flows/f/rejected";
+    until("the store is unavailable", TIMEOUT, async || cluster.status(0, &revoked, records).await == 503).await;
+    for path in ["/v1/flows", "/metrics"] {
+        assert_eq!([cluster.status(0, &revoked, path).await, cluster.status(0, &monitor, path).await], [401, 200]);
+    }
     assert!(cluster.run(0, "flow ls").contains("\nf "), "the command line on a node keeps working");
 
     cluster.fleet.kill(0).expect("the node is killed");
