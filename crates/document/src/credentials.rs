@@ -1,8 +1,9 @@
 //! Decides which plain texts of a document are credentials, and marks them as `{ value: ... }`, so that they are
 //! sealed, hidden and redacted like any other secret.
 //!
-//! Marking never changes what a flow sends or stores, and never makes a document invalid. A text for which it would
-//! stays as it is. Other texts are not marked either, because secrets are masked in rejected records.
+//! Marking never changes the bytes that a flow sends to its own server or stores, and never makes a document invalid. A
+//! text for which it would stays as it is. Other texts are not marked either, because secrets are masked in rejected
+//! records.
 
 mod names;
 mod untyped;
@@ -74,7 +75,11 @@ impl Document {
                 Some(Secrecy::Credential) if is_literal => true,
                 Some(_) | None => is_secret_url || credentials.contains(name.as_str()),
             };
-            if is_credential && !self.stores_param(name) && (is_literal || uses.needs_no_escaping(name, value)) {
+            if is_credential
+                && !self.stores_param(name)
+                && self.fits_links(name)
+                && (is_literal || uses.needs_no_escaping(name, value))
+            {
                 let text = if value == value.trim() { value.to_owned() } else { format!("{UNTRIMMED}{value}") };
                 let secret = Param::from(Text::Secret(Secret::Value(text)));
                 marked.get_or_insert_with(|| self.clone()).params.insert(name.clone(), secret);
@@ -98,12 +103,21 @@ impl Document {
         self.sink.columns().map(|it| it.column).chain(of_backfill).any(|column| column.param() == Some(name))
     }
 
+    /// A secret can be removed from the link to a next page only if it is a complete path segment or query value.
+    fn fits_links(&self, name: &str) -> bool {
+        let url = self.source.url().filter(|_| self.source.capabilities().follows_links).unwrap_or_default();
+        url.match_indices(&format!("{{{name}}}")).all(|(at, found)| {
+            let after = &url[at + found.len()..];
+            url[..at].ends_with(['/', '=']) && (after.is_empty() || after.starts_with(['/', '?', '&']))
+        })
+    }
+
     /// Takes a detour through JSON text, which keeps the order of columns.
     fn with_headers_marked(&self) -> Option<Document> {
         let mut untyped: TemplateValue = serde_json::from_str(&serde_json::to_string(self).ok()?).ok()?;
         mark_headers(&mut untyped);
         let marked: Document = serde_json::from_str(&serde_json::to_string(&untyped).ok()?).ok()?;
-        Some(marked).filter(|marked| marked != self)
+        Some(Document { row_hosts: self.row_hosts.clone(), ..marked }).filter(|marked| marked != self)
     }
 }
 

@@ -205,6 +205,10 @@ impl Assignment {
             return Assignment { connections: None, ..self };
         };
         let connections = self.connections.get_or_insert_default();
+        // Sealing a credential changes the document's text, but not its upstream.
+        if flow.sealed_from.is_some() {
+            connections.upstream.source = connections.upstream.of(flow).source;
+        }
         let upstream = connections.upstream.of(flow);
         if upstream.source != connections.upstream.source {
             connections.second.iter_mut().for_each(|second| second.state = SecondState::Connecting);

@@ -105,3 +105,14 @@ fn a_written_header_is_marked_in_every_request() {
     assert_eq!(text.matches(r#""Authorization":{"value":"Bearer MARKER"}"#).count(), 4, "{text}");
     assert_eq!(text.matches(r#""Accept":"text/plain""#).count(), 4, "{text}");
 }
+
+#[test]
+fn a_parameter_stays_plain_if_it_could_not_be_removed_from_the_links_to_further_pages() {
+    for (query, is_marked) in [("key={api_key}&n=1", true), ("q=project%3D{api_key}", false)] {
+        let http = serde_json::json!({ "url": format!("https://h/?{query}"), "next": "link" });
+        let flow = serde_json::json!({ "id": "a", "params": { "api_key": { "text": "0123456789" } },
+            "source": { "http": http }, "codec": { "ndjson": {} }, "sink": { "stdout": {} } });
+        let flow: Document = serde_json::from_value(flow).unwrap();
+        assert_eq!(flow.with_credentials_marked(&KnownParams::default()).is_some(), is_marked, "{query}");
+    }
+}

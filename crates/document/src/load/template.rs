@@ -64,7 +64,15 @@ impl Template {
     /// # Errors
     /// Fails if a column is used in a field that does not allow one.
     pub fn new(catalog: &CatalogDocument) -> Result<Template, Vec<SpecProblem>> {
-        let (template, problems) = Template::parse(catalog);
+        let (mut template, problems) = Template::parse(catalog);
+        // A credential in the template needs the same approval before and after it is sealed.
+        for (flow, marked) in template
+            .flows
+            .iter_mut()
+            .zip(catalog.with_credentials_marked().iter().flat_map(|it| Template::parse(it).0.flows))
+        {
+            flow.hosts = marked.hosts;
+        }
         if problems.is_empty() { Ok(template) } else { Err(problems) }
     }
 

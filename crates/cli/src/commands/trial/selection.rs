@@ -99,8 +99,7 @@ fn approved(mut flow: Document, trusted: &[Host]) -> Result<Document, Failure> {
 
 /// Parses a catalog's templates, and reads its rows on this machine.
 async fn read(catalog: &CatalogDocument, sources: &RowSources) -> Result<(Template, RowList), ListError> {
-    let marked = catalog.with_credentials_marked();
-    let template = Template::new(marked.as_ref().unwrap_or(catalog)).map_err(|problems| problems[0].to_string())?;
+    let template = Template::new(catalog).map_err(|problems| problems[0].to_string())?;
     let rows = tokio::time::timeout(READ_TIMEOUT, sources.read(&catalog.from)).await;
     let rows = rows.map_err(|_| format!("timed out after {READ_TIMEOUT:?}"))??;
     template.check_list(&rows)?;

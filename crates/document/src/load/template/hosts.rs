@@ -253,6 +253,10 @@ mod tests {
         }
         let plain = json!({ "http": { "url": "{u}", "headers": { "k": { "env": "KEY" } } } });
         assert_eq!(hosts(json!({ "params": { "u": "http://${host}/" }, "source": plain })), "row.example:80!!");
+        for (authorization, expected) in [("Bearer 0123456789", "row.example:443!"), ("", "row.example:443")] {
+            let http = json!({ "http": { "url": "https://{h}/", "headers": { "Authorization": authorization } } });
+            assert_eq!(hosts(json!({ "params": { "h": "${host}" }, "source": http })), expected);
+        }
         let certificate = json!({ "tcp": { "address": "${host}:1", "tls": true, "tls_cert": "/node.pem" } });
         assert_eq!(hosts(json!({ "source": certificate })), "row.example:1!");
         let login = json!([{ "request": { "url": "https://vendor.example", "headers": { "k": { "env": "KEY" } }, "save": { "t": "/t" } } }]);
