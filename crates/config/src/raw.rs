@@ -137,7 +137,7 @@ pub struct RawConfig {
     #[arg(long, env = "TENURE_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
     /// Private networks, such as 10.8.0.0/16 for a VPN, in which a catalog's row may choose any host. A private
-    /// upstream may also redirect to them. Use the same value on every node [default: none].
+    /// upstream may also redirect to them. Use the same value on every node.
     #[arg(long, env = "TENURE_REACH", value_name = "NETWORK", num_args = 1.., value_delimiter = ',')]
     pub reach: Option<Vec<Network>>,
     /// The names of flow labels, such as customer. /metrics then also counts flows, records and stale feeds for each

@@ -70,7 +70,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let error =
             probe(&listener.local_addr().unwrap().to_string(), &Reach::public_and(&[]), false).await.unwrap_err();
-        assert!(error.detail.ends_with("no allowed address"), "{error}");
+        assert!(error.detail.contains("outside the allowed networks"), "{error}");
         // The client's port is in use, but nothing listens on it.
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let error = probe(&client.local_addr().unwrap().to_string(), &Reach::anywhere(), false).await.unwrap_err();

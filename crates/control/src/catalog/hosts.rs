@@ -312,7 +312,7 @@ mod tests {
             "127.0.0.1:9001!!",
         ] {
             let command = format!("`tenure catalog approve c --host {}`", held.trim_end_matches('!'));
-            assert!(judge(&later, held, Some("127.0.0.1:9001")).unwrap_err().ends_with(&command), "{held}");
+            assert!(judge(&later, held, Some("127.0.0.1:1")).unwrap_err().ends_with(&command), "{held}");
         }
         assert!(!judge(&later, "$(id):1!", None).unwrap_err().contains("tenure catalog approve"));
     }
