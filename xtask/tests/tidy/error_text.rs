@@ -36,6 +36,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("sinks/src/mysql/writer.rs", &["row_error"]),
     ("sinks/src/postgres/advance.rs", &["is_fenced"]),
     ("sinks/src/postgres/shape.rs", &["changed"]),
+    // This hides the values that any message quotes.
+    ("document/src/load/template/credential_columns.rs", &["without_credentials"]),
     // These look for a name, not for a phrase, and only to avoid redundant output.
     ("cli/src/commands/failure.rs", &["about"]),
     ("document/src/load/recovery.rs", &["may_explain"]),

@@ -8,8 +8,9 @@ use crate::{
 };
 
 /// Public type names that may be defined in more than one module. Each name is paired with its meaning.
-const SHARED: [(&str, &str); 9] = [
+const SHARED: [(&str, &str); 10] = [
     ("Effect", "an action that a state machine asks its caller to perform"),
+    ("Host", "a server's name, and a machine in the tests' network"),
     ("Input", "an event passed to a state machine"),
     ("Position", "where a feed resumes: in the flow document, and in a record"),
     ("Postgres", "the sink, the store's driver, the tests' server"),

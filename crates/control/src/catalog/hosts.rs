@@ -163,16 +163,22 @@ impl HostApprovals {
         let approval = self.named(chosen, is_own).map(Approval::granted).fold(approval, Approval::or);
 
         let is_in_reach = is_private && !is_own && location.is_some_and(|it| it.is_allowed);
-        let problem = match zone {
-            Some(_) if is_own && zone > approval.zone => "is a port of Tenure itself".to_owned(),
-            Some(zone) if is_private && Some(zone) > approval.zone && !is_in_reach => format!("has a {zone} address"),
-            _ if approval.credentials >= *credentials => return Ok(approval),
-            // The flow must not record an approval, which would then cover credentials.
-            _ if is_in_reach && host.ip().is_some() => return Ok(Approval::default()),
-            _ if *credentials == Some(CredentialUse::WithoutTls) => {
-                "would receive credentials that are not the row's own, and without TLS".to_owned()
+        let of_address = match zone {
+            Some(_) if is_own && zone > approval.zone => Some("is a port of Tenure itself".to_owned()),
+            Some(zone) if is_private && Some(zone) > approval.zone && !is_in_reach => {
+                Some(format!("has a {zone} address"))
             }
-            _ => "would receive credentials that are not the row's own".to_owned(),
+            Some(_) | None => None,
+        };
+        let of_credentials = credentials.filter(|_| *credentials > approval.credentials).map(|how| match how {
+            CredentialUse::Usual => "would receive credentials that are not the row's own",
+            CredentialUse::WithoutTls => "would receive credentials that are not the row's own, without TLS",
+        });
+        let problem = match (of_address, of_credentials) {
+            (None, None) => return Ok(approval),
+            // The flow must not record an approval, which would then cover credentials.
+            (None, Some(_)) if is_in_reach && host.ip().is_some() => return Ok(Approval::default()),
+            (address, credentials) => Vec::from_iter(address.as_deref().into_iter().chain(credentials)).join(", and "),
         };
         Err(match host.is_well_formed() {
             true => format!(

@@ -12,8 +12,11 @@ use tenure_identity::{
 fn secret_of(plan: &NodePlan) -> Option<String> {
     let variable = |wanted: &str| plan.env.iter().rfind(|(name, _)| name == wanted).map(|(_, value)| value);
     let flag = plan.extra.iter().skip_while(|argument| *argument != "--secret-file").nth(1);
-    match flag.or(variable("TENURE_SECRET_FILE")) {
-        Some(file) => std::fs::read_to_string(plan.dir.as_deref().unwrap_or(Path::new("")).join(file)).ok(),
+    let read = |file: &str| std::fs::read_to_string(plan.dir.as_deref().unwrap_or(Path::new("")).join(file)).ok();
+    let settings = plan.dir.as_ref().and_then(|_| read("tenure.toml")).unwrap_or_default();
+    let in_settings = settings.lines().find_map(|line| line.strip_prefix("secret-file = ")?.split('"').nth(1));
+    match flag.or(variable("TENURE_SECRET_FILE")).map(String::as_str).or(in_settings) {
+        Some(file) => read(file),
         None => variable("TENURE_SECRET").cloned(),
     }
 }

@@ -55,7 +55,7 @@ pub(crate) fn unpack(version: &str, archive: &str) -> tempfile::TempDir {
 
 /// Starts node `n1` in an unpacked directory and waits until it is ready.
 pub(crate) async fn start_in(dir: &Path, env: &[(String, String)]) -> Fleet {
-    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir);
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir).with_tokens(super::tokens::token_for);
     let node = fleet.plan(&[], env).expect("a plan");
     fleet.plan_mut(node).dir = Some(dir.to_owned());
     fleet.start(node).expect("the node starts");

@@ -6,4 +6,5 @@ mod support;
 mod addresses;
 mod databases;
 mod idle;
+mod row_hosts;
 mod sinks;

@@ -21,7 +21,6 @@ mod push;
 mod redirects;
 mod repeats;
 mod resuming_backlogs;
-mod row_hosts;
 mod saved_values;
 mod slow_feeds;
 mod slow_uploads;
