@@ -1,6 +1,7 @@
 # Shared setup for the scripts `up` and `quorum`. Starts three nodes and an HTTP receiver on the loopback interface, and
 # kills them when the script exits.
 set -euo pipefail
+unset TENURE_SECRET TENURE_SECRET_FILE
 here=$(cd "$(dirname "$0")" && pwd)
 tenure=${TENURE:-$here/../../target/release/tenure}
 command -v "$tenure" >/dev/null || { echo "cannot find $tenure; run 'cargo build --release', or set TENURE to the binary's path" >&2; exit 1; }

@@ -55,11 +55,12 @@ pub async fn require_token(State(settings): State<ApiSettings>, mut request: Req
     }
     log(&settings, &bearer.access, &request);
     request.extensions_mut().insert(bearer.access.clone());
-    let mut response = next.run(request).await;
+    let mut response = next.run(request.map(|body| bearer.guard(body))).await;
     if bearer.access.role == AccessRole::Read {
         response.headers_mut().insert(READ_ONLY_HEADER, HeaderValue::from_static("true"));
     }
-    let is_stream = response.status().is_success() && (is_tail(&path) || path == "/v1/events");
+    let is_stream =
+        response.status().is_success() && (is_tail(&path) || path.starts_with(TAILS_PATH) || path == "/v1/events");
     if is_stream { response.map(|stream| bearer.limit(stream, needs_store)) } else { response }
 }
 

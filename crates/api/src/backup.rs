@@ -17,6 +17,7 @@ use crate::{
     problem::{Problem, ProblemView},
     request,
     request::Params,
+    store_view::MAX_REVOCATIONS_AGE,
     views::{AcknowledgedView, DiscardedView, ExportHeader, ExportView, ImportRequest, ImportView},
 };
 
@@ -55,7 +56,12 @@ pub(crate) async fn import(State(app): State<Shared>, body: Body) -> Result<Json
         }
         _ => error.into(),
     };
-    Ok(Json(app.backend.backups()?.import(request).await.map_err(problem)?))
+    let revokes = may_write && !request.export.revocations.is_empty();
+    let imported = app.backend.backups()?.import(request).await.map_err(problem)?;
+    if revokes {
+        tokio::time::sleep(MAX_REVOCATIONS_AGE).await;
+    }
+    Ok(Json(imported))
 }
 
 /// Acknowledges that the store lost flows or catalogs, which clears that problem from the cluster status.

@@ -1,8 +1,12 @@
 //! Routes to revoke API tokens.
 
-use axum::{Json, extract::State, http::StatusCode};
+use axum::{
+    Json,
+    extract::State,
+    http::{Extensions, StatusCode},
+};
 use serde::Deserialize;
-use tenure_identity::access::is_name;
+use tenure_identity::access::{Access, is_name};
 use tenure_node::backend::BackendError;
 use utoipa::IntoParams;
 
@@ -66,8 +70,10 @@ pub(crate) async fn revoke(
 pub(crate) async fn reinstate(
     State(app): State<Shared>,
     Path(name): Path<String>,
+    extensions: Extensions,
 ) -> Result<Json<RevocationView>, Problem> {
-    let revocation = app.backend.revocations()?.reinstate(name).await?;
+    let by = extensions.get::<Access>().and_then(|it| Some((it.name.clone(), it.origin.revocable_since()?)));
+    let revocation = app.backend.revocations()?.reinstate(name, by).await?;
     tokio::time::sleep(MAX_REVOCATIONS_AGE).await;
     Ok(Json(RevocationView::from(&revocation)))
 }

@@ -53,7 +53,7 @@ pub fn require_http_1_1(version: Version) -> Result<(), Problem> {
     }
     let detail = "a feed requires HTTP/1.1 or later, because HTTP/1.0 cannot show that a response was cut off";
     Err(Problem::new(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "http_version", detail)
-        .hint("if a proxy is in between, configure it to use HTTP/1.1; in nginx, set `proxy_http_version 1.1`"))
+        .hint("if a proxy is in between, configure it to use HTTP/1.1; in nginx, set `proxy_http_version 1.1`, and publish only /data/"))
 }
 
 /// Returns the error for a reader whose source has failed. The details are only for the flow's operator.

@@ -24,6 +24,8 @@ const RETRY_PERIOD: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum wait for a read if the last known list will do. It is shorter than the timeout of a health check.
 const MONITORING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long further such requests do not wait at all. The last known list follows the store as soon as it is back.
+const OUTAGE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The store's records that decide which requests a node accepts. Clones share the same state.
 #[derive(Clone, Default)]
@@ -34,6 +36,8 @@ struct Shared {
     backend: OnceLock<Arc<dyn AccessBackend>>,
     /// The result of the last read, which is `None` if it has failed, and the time until which requests use it.
     last_read: Mutex<Option<(Option<Arc<Revocations>>, Instant)>>,
+    /// When a request last fell back to the last known list.
+    failed_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl StoreView {
@@ -64,12 +68,18 @@ impl StoreView {
 
     /// Like [`StoreView::revocations`], but falls back to the revocations as of the last contact with the store.
     pub(crate) async fn last_known_revocations(&self) -> Option<Arc<Revocations>> {
+        let last_known = || self.0.backend.get()?.last_known_revocations().map(Arc::new);
+        let is_down = self.0.failed_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_PERIOD);
+        if is_down && let Some(known) = last_known() {
+            return Some(known);
+        }
         let current = timeout(MONITORING_TIMEOUT, self.revocations()).await.ok().flatten();
-        current.or_else(|| self.0.backend.get()?.last_known_revocations().map(Arc::new))
+        *self.0.failed_at.lock() = current.is_none().then(Instant::now);
+        current.or_else(last_known)
     }
 
-    pub(crate) fn has_tokenless_nodes(&self) -> Option<bool> {
-        self.0.backend.get()?.has_tokenless_nodes()
+    pub(crate) fn has_tokenless_nodes(&self, grace: Duration) -> Option<bool> {
+        self.0.backend.get()?.has_tokenless_nodes(grace)
     }
 }
 

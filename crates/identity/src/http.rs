@@ -137,7 +137,8 @@ impl NeighbourClients {
         let mut access = caller.cloned().unwrap_or_else(|| Access::internal(AccessRole::Admin, &self.node));
         access.until = access.until.max(access::day(1));
         let tokens = access.tokens(&known.secrets)?;
-        Ok(self.client(known)?.request(method, url).bearer_auth(tokens))
+        let request = self.client(known)?.request(method, url);
+        Ok(if path == "/healthz" { request } else { request.bearer_auth(tokens) })
     }
 
     fn client(&self, known: Arc<DerivedKeys>) -> Result<Client, IdentityError> {

@@ -2,8 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{body::Body, http::StatusCode};
-use futures_util::StreamExt as _;
+use axum::{
+    body::{Body, HttpBody as _},
+    http::StatusCode,
+};
+use futures_util::{StreamExt as _, stream};
 use tenure_control::store_entry::revocations::Revocations;
 use tenure_identity::{
     Identity,
@@ -17,6 +20,7 @@ use crate::{problem::Problem, store_view::StoreView};
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An API token that was signed with the cluster secret, and had not expired when its request arrived.
+#[derive(Clone)]
 pub(super) struct Bearer {
     pub(super) access: Access,
     token: String,
@@ -41,13 +45,31 @@ impl Bearer {
         self.check_among(revocations, created_ms)
     }
 
+    /// Makes a request's body fail once the token has ended, so that a request which is kept open cannot outlive it.
+    pub(super) fn guard(&self, body: Body) -> Body {
+        if self.revocable().is_none() || body.is_end_stream() {
+            return body;
+        }
+        Body::from_stream(stream::try_unfold((self.clone(), body.into_data_stream()), async |(bearer, mut body)| {
+            let piece = body.next().await.transpose()?;
+            if !bearer.is_valid(false).await {
+                return Err(axum::Error::new("the API token has expired or been revoked"));
+            }
+            Ok(piece.map(|piece| (piece, (bearer, body))))
+        }))
+    }
+
+    async fn is_valid(&self, needs_store: bool) -> bool {
+        access_of(&self.token, &self.identity).is_ok() && self.check(needs_store).await.is_ok()
+    }
+
     /// Ends `stream` once a new request with this token would be rejected.
     pub(super) fn limit(self, stream: Body, needs_store: bool) -> Body {
         if self.revocable().is_none() {
             return stream;
         }
         Body::from_stream(stream.into_data_stream().take_until(async move {
-            while access_of(&self.token, &self.identity).is_ok() && self.check(needs_store).await.is_ok() {
+            while self.is_valid(needs_store).await {
                 sleep(RECHECK_INTERVAL).await;
             }
         }))

@@ -301,7 +301,7 @@ impl AccessBackend for Records {
         self.last_known.clone()
     }
 
-    fn has_tokenless_nodes(&self) -> Option<bool> {
+    fn has_tokenless_nodes(&self, _: std::time::Duration) -> Option<bool> {
         self.has_tokenless_nodes
     }
 }
@@ -362,4 +362,27 @@ async fn a_request_of_a_node_needs_no_token_only_while_an_older_node_is_in_the_c
         let addr = start(ApiSettings { store_view, ..with_secret(false) }).await;
         assert_eq!(get(&addr, "/v1/flows", headers).await.status().as_u16(), expected, "{headers:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_body_of_an_open_request_fails_once_its_token_is_revoked() {
+    let records = Arc::new(Records { stored: Mutex::new(Some(Revocations::default())), ..Records::default() });
+    let (identity, access) =
+        (with_secret(false).identity.unwrap(), Access::new(AccessRole::Admin, "ci".to_owned(), day(1)));
+    let token = Access { origin: Origin::Undated, ..access }.token(&secrets(SECRET)).unwrap();
+    let bearer = Bearer::verify(token, &identity, Some(view_of(&records))).unwrap();
+    let [early, late] = [(); 2].map(|()| bearer.guard("flow".into()));
+    assert_eq!(axum::body::to_bytes(early, 10).await.unwrap(), "flow");
+    *records.stored.lock() = Some(revoked("ci"));
+    tokio::time::sleep(MAX_REVOCATIONS_AGE).await;
+    assert!(axum::body::to_bytes(late, 10).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_status_request_of_an_outage_waits_for_the_store() {
+    let view = view_of(&Arc::new(Records { last_known: Some(Revocations::default()), ..Records::default() }));
+    view.last_known_revocations().await.unwrap();
+    let start = tokio::time::Instant::now();
+    view.last_known_revocations().await.unwrap();
+    assert_eq!(start.elapsed(), std::time::Duration::ZERO);
 }

@@ -130,7 +130,9 @@ impl Client {
         if let Some(note) = self.note.as_ref().filter(|_| method != Method::GET) {
             url.query_pairs_mut().append_pair("note", note);
         }
-        self.authentication.add_to(self.http.request(method, url))
+        // A liveness check runs while the node is down, when another process could have its port.
+        let request = self.http.request(method, url);
+        if path == ["healthz"] { request } else { self.authentication.add_to(request) }
     }
 
     /// Sends a request and parses the JSON response. An error response becomes a `Failure`.

@@ -1,5 +1,7 @@
 //! The operations that the API needs to revoke API tokens, and to check them.
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use tenure_control::store_entry::revocations::{Revocation, Revocations};
 
@@ -15,8 +17,9 @@ pub trait RevocationBackend: Send + Sync {
         caller: Caller,
     ) -> BoxFuture<'_, Result<Revocation, BackendError>>;
 
-    /// Removes the revocation of `name`, and returns it.
-    fn reinstate(&self, name: String) -> BoxFuture<'_, Result<Revocation, BackendError>>;
+    /// Removes the revocation of `name`, and returns it. `by` is the name and the creation time of the caller's token, if
+    /// it can be revoked.
+    fn reinstate(&self, name: String, by: Option<(String, i64)>) -> BoxFuture<'_, Result<Revocation, BackendError>>;
 }
 
 /// The records on which a server or a worker bases its decision to accept a request.
@@ -27,6 +30,7 @@ pub trait AccessBackend: Send + Sync {
     /// Returns the revocations as of this node's last contact with the store, or `None` if it does not know them.
     fn last_known_revocations(&self) -> Option<Revocations>;
 
-    /// Returns whether the cluster has a node that sends no API token on loopback, or `None` if that is not known yet.
-    fn has_tokenless_nodes(&self) -> Option<bool>;
+    /// Returns whether the cluster has a node that sends no API token on loopback, or had one within `grace`. Returns
+    /// `None` if that is not known yet.
+    fn has_tokenless_nodes(&self, grace: Duration) -> Option<bool>;
 }

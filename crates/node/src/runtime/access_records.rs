@@ -2,7 +2,7 @@
 
 mod compat;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -43,7 +43,8 @@ impl AccessRecords {
                 let changes = watcher.next().await;
                 let (mirror, tokenless) = &mut *followed.known.lock();
                 changes.into_iter().filter_map(watch_event).for_each(|event| mirror.apply(event));
-                tokenless.observe(followed.world.now(), mirror.latest().versions().map(|(_, version)| version));
+                let nodes = mirror.latest().nodes.values().map(|node| (&*node.value.api, &*node.value.version));
+                tokenless.observe(followed.world.now(), nodes);
             }
         }));
         records
@@ -65,8 +66,8 @@ impl AccessBackend for AccessRecords {
         is_readable.then(|| state.revocations.as_ref().map(|it| it.value.clone()).unwrap_or_default())
     }
 
-    fn has_tokenless_nodes(&self) -> Option<bool> {
+    fn has_tokenless_nodes(&self, grace: Duration) -> Option<bool> {
         let (mirror, tokenless) = &*self.known.lock();
-        mirror.at().map(|_| tokenless.are_present(self.world.now()))
+        mirror.at().map(|_| tokenless.are_present(self.world.now(), grace))
     }
 }

@@ -4,13 +4,10 @@
 
 use std::time::Duration;
 
-use tenure_document::{moment::Moment, release::Release};
+use tenure_document::{host::Host, moment::Moment, release::Release};
 
 /// The first release whose nodes send an API token on loopback.
 const SINCE: Release = Release(0, 6, 0);
-/// How long such a node still counts after its session has ended, because it then passes its backlogs on. This is
-/// longer than the shutdown timeout of the package and of the deployment files.
-const GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(super) enum TokenlessNodes {
@@ -21,20 +18,23 @@ pub(super) enum TokenlessNodes {
 }
 
 impl TokenlessNodes {
-    /// Notes the versions of the nodes that have a session.
-    pub(super) fn observe<'v>(&mut self, now: Moment, mut versions: impl Iterator<Item = &'v str>) {
-        if versions.any(|version| (Release::PREVIOUS..SINCE).contains(&Release::of(version))) {
+    /// Notes the API address and the version of each node that has a session. Only a node on loopback is itself open.
+    pub(super) fn observe<'n>(&mut self, now: Moment, mut nodes: impl Iterator<Item = (&'n str, &'n str)>) {
+        let is_local = |api: Host| api.name() == "localhost" || api.ip().is_some_and(|ip| ip.is_loopback());
+        if nodes.any(|(api, version)| {
+            (Release::PREVIOUS..SINCE).contains(&Release::of(version)) && is_local(Host::new(api))
+        }) {
             *self = TokenlessNodes::Live;
         } else if matches!(self, TokenlessNodes::Live) {
             *self = TokenlessNodes::LeftAt(now);
         }
     }
 
-    pub(super) fn are_present(&self, now: Moment) -> bool {
+    pub(super) fn are_present(&self, now: Moment, grace: Duration) -> bool {
         match self {
             TokenlessNodes::NeverSeen => false,
             TokenlessNodes::Live => true,
-            TokenlessNodes::LeftAt(at) => now.since(*at) < GRACE_PERIOD,
+            TokenlessNodes::LeftAt(at) => now.since(*at) < grace,
         }
     }
 }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tokenless_node_counts_until_two_minutes_after_its_session() {
+    fn a_tokenless_node_counts_until_the_grace_period_after_its_session() {
         let (mut nodes, at) = (TokenlessNodes::default(), |secs| Moment(1).after(Duration::from_secs(secs)));
         for (secs, versions, expected) in [
             (0, &["0.6.0", "custom"][..], false),
@@ -53,8 +53,11 @@ mod tests {
             (619, &["0.6.0"], true),
             (620, &["0.6.0"], false),
         ] {
-            nodes.observe(at(secs), versions.iter().copied());
-            assert_eq!(nodes.are_present(at(secs)), expected, "{secs}");
+            nodes.observe(
+                at(secs),
+                versions.iter().map(|version| ("127.0.0.1:1", *version)).chain([("10.0.0.1:1", "0.5.0")]),
+            );
+            assert_eq!(nodes.are_present(at(secs), Duration::from_secs(120)), expected, "{secs}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Handles the API requests that revoke API tokens and reinstate them.
 
 use futures_util::future::BoxFuture;
-use tenure_control::store_entry::revocations::{Revocation, compat};
+use tenure_control::store_entry::revocations::{Revocation, Revocations, compat};
 
 use super::ServerBackend;
 use crate::{
@@ -31,9 +31,16 @@ impl RevocationBackend for ServerBackend {
         })
     }
 
-    fn reinstate(&self, name: String) -> BoxFuture<'_, Result<Revocation, BackendError>> {
+    fn reinstate(&self, name: String, by: Option<(String, i64)>) -> BoxFuture<'_, Result<Revocation, BackendError>> {
         Box::pin(async move {
-            let removed = Backups::of(self).change_revocations(|all| all.remove(&name)).await?;
+            // The API may still use a list from before the caller's own revocation.
+            let remove = |all: &mut Revocations| match &by {
+                Some((by, created_ms)) if all.covers(by, *created_ms) => {
+                    Err(BackendError::WrongState(format!("the API token {by} has been revoked")))
+                }
+                Some(_) | None => Ok(all.remove(&name)),
+            };
+            let removed = Backups::of(self).change_revocations(remove).await??;
             drop(self.catch_up().await);
             removed.ok_or(BackendError::NotFound { kind: "revocation", name })
         })
