@@ -139,7 +139,9 @@ impl Reader {
             // row's change is applied in a later commit.
             return Some(&flow.document);
         }
-        let is_due = !sync.is_paused && (!interrupts(&flow.document, new) || self.may_interrupt(case, gate, &new.id));
+        // A pause holds back edits, but not the record of which hosts come from the row.
+        let is_held = sync.is_paused && (interrupts(&flow.document, new) || !flow.document.is_written_like(new));
+        let is_due = !is_held && (!interrupts(&flow.document, new) || self.may_interrupt(case, gate, &new.id));
         is_due.then_some(new)
     }
 

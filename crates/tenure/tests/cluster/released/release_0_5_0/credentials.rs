@@ -85,6 +85,8 @@ async fn plain_keys_are_sealed_without_a_reconnect_once_the_last_old_node_has_le
     let since = bed.server.now();
     replace(bed, 2, program()).await;
     until("all credentials are sealed", TIMEOUT, async || plain_credentials(bed).await == 0).await;
+    run(bed, "catalog read customers");
+    shows(bed, json!({ "to_change": 0 })).await;
     write(bed, "customers.json", &catalog);
     says(bed, "apply --dry-run -f customers.json", 0, " 0 flows to create, 0 to change, 0 to remove, 1 bad row");
     says(bed, "apply -f own.json", 0, "1 unchanged");
