@@ -112,7 +112,7 @@ impl Reach {
         let mut hosts = document.row_hosts.iter().filter(|it| fields.contains(&it.field)).peekable();
         let is_from_row = hosts.peek().is_some();
         let approved = hosts.filter_map(|it| Some((it.host.clone(), it.approved?))).collect();
-        let limit = is_from_row.then(|| Limit::Row(approved));
+        let limit = is_from_row.then_some(Limit::Row(approved));
         Reach { networks: networks.clone(), limits: Vec::from_iter(limit) }
     }
 

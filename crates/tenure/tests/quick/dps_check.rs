@@ -112,7 +112,7 @@ fn an_asset_can_have_the_nodes_credentials_sent_only_to_a_trusted_host() {
         let found = result(Some(&legacy_settings()), &asset);
         assert!(found.contains("vendor.invalid would receive this data plane's own credentials"), "{found}");
         assert_eq!(result(Some(&trusting), &asset), "accepted: ");
-        assert!(check(None, &asset.to_string(), &[]).stderr.contains("dps.trusted-hosts must have these hosts"));
+        assert!(check(None, asset.to_string(), &[]).stderr.contains("dps.trusted-hosts must have these hosts"));
     }
     let with_own_key = json!({ "baseUrl": "https://api.vendor.invalid", "authKey": "X-Key", "authCode": "hidden" });
     assert_eq!(result(Some(&legacy_settings()), &asset("a", with_own_key)), "accepted: ");

@@ -116,7 +116,7 @@ pub(super) fn rollout(rollout: &RolloutView) -> String {
 }
 
 pub(super) fn hosts(all: &[String]) -> String {
-    printable(&abbreviated(all)).to_string()
+    printable(&abbreviated(all))
 }
 
 pub(super) fn harm(HarmView { detail, example, reason, .. }: &HarmView) -> String {

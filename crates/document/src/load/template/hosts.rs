@@ -197,7 +197,7 @@ mod tests {
         let template = Template::new(&serde_json::from_value(catalog).unwrap()).unwrap();
         let row = json!({ "id": "a", "host": "Row.example", "url": "https://u:p@row.example/x", "key": "0123456789",
                           "db": "postgres://u:p@one,two:6432/d", "login": "aws_msk_iam" });
-        let document = template.fill(1, &to_raw_value(&row).unwrap()).next().unwrap().expect(&flow.to_string());
+        let document = template.fill(1, &to_raw_value(&row).unwrap()).next().unwrap().unwrap();
         let shown = document
             .row_hosts
             .iter()

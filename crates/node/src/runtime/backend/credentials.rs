@@ -124,7 +124,7 @@ impl ServerBackend {
                 keyring.seal(&mut catalog);
                 catalogs::put_catalog(state, &catalog)
             });
-            let txn = txn.filter(|txn| txn.validation_error().is_none()).unwrap_or_else(Txn::new);
+            let txn = txn.filter(|txn| txn.validation_error().is_none()).unwrap_or_default();
             Ok((txn.ops.len(), txn))
         };
         Ok(self.write(plan).await?.0)
