@@ -60,7 +60,8 @@ fn every_request_to_an_external_host_uses_the_proxy_and_no_other_does() {
     sandbox::test(async |dir| {
         let (backend, ca) = (Backend::start().await, dir.join("ca.pem"));
         let (url, targets) = proxy(&backend, &ca).await;
-        let gateways = Gateways::with(&format!("proxy = '{url}'\ntls-ca = '{}'", ca.display())).await;
+        let trusted = "trusted-hosts = ['asset.invalid', 'login.invalid']";
+        let gateways = Gateways::with(&format!("proxy = '{url}'\ntls-ca = '{}'\n{trusted}", ca.display())).await;
         let internal = gateways.pull(0, "internal", backend.asset("/api", json!({}))).await;
         assert_eq!(gateways.get(0, &internal, "").await.0, 200);
         assert_eq!(*targets.lock().unwrap(), BTreeSet::new());
