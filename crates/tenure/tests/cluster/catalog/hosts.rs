@@ -34,7 +34,7 @@ pub(crate) fn catalog_of_hosts(node: &Node, has_key: bool, hosts: &[String]) -> 
 async fn a_new_private_host_is_held_until_the_operator_approves_it() {
     let (mut node, first, internal) = (Node::start().await, feed(), feed());
     let (known, new) = (first.address.to_string(), internal.address.to_string());
-    let catalog = catalog_of_hosts(&node, false, &[known.clone()]);
+    let catalog = catalog_of_hosts(&node, false, std::slice::from_ref(&known));
     node.write("new.json", catalog.to_string());
     prints(&node, "catalog check new.json", 0, &[&format!("creating the catalog approves these hosts: {known}")]);
     assert!(apply(&node, &catalog, "").contains(&format!("approved the hosts in the list: {known}")));

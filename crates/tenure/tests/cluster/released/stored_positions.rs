@@ -2,7 +2,10 @@
 
 use std::process::Command;
 
-use tenure_testbed::{mosquitto::Mosquitto, nats::NatsServer};
+use tenure_testbed::{
+    mosquitto::{Mosquitto, MosquittoOptions},
+    nats::NatsServer,
+};
 
 use crate::{
     brokers::shared_kafka,
@@ -45,13 +48,14 @@ async fn an_mqtt_flow_of_an_earlier_version_reports_a_gap_if_the_broker_has_lost
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_mqtt_messages_in_a_spool_written_by_0_5_0_are_stored_with_their_topics() {
-    let (flow, broker) = (RecordedFlow::extract("0.5.0", "mqtt_spool"), Mosquitto::start());
+    let flow = RecordedFlow::extract("0.5.0", "mqtt_spool");
+    let broker = Mosquitto::start_with(MosquittoOptions { settings: &["log_type all"], ..MosquittoOptions::default() });
     assert_eq!(flow.query_sqlite("SELECT count(*) || ' rows' FROM trades"), "20 rows");
     flow.set_address(&format!("127.0.0.1:{}", broker.port()));
     let fleet = flow.start_node(&[]).await;
     succeeds(&fleet, "apply -f flow.json");
-    let is_running = async || fleet.api(0).flow("f").await.is_ok_and(|flow| flow["state"] == "running");
-    until("the flow has subscribed", TIMEOUT, is_running).await;
+    // The flow's state proves nothing, because it is `running` while it stores its backlog.
+    until("the flow has subscribed", TIMEOUT, async || broker.log().contains("Sending SUBACK")).await;
     broker.publish("feed", records(THEN + 1..=NOW));
     flow.assert_backlog_is_stored().await;
     assert_eq!(flow.query_sqlite("SELECT group_concat(DISTINCT quote(topic)) FROM trades"), "'feed'");
