@@ -204,6 +204,14 @@ impl Snapshots {
         }
     }
 
+    /// Durably removes all snapshots but the newest.
+    pub(crate) fn keep_only_newest(&self) -> io::Result<()> {
+        let _guard = self.lock_if_open()?;
+        let complete = self.complete().map_err(io::Error::other)?;
+        complete.iter().rev().skip(1).try_for_each(|path| self.filesystem.remove(path))?;
+        self.filesystem.sync_dir(&self.dir)
+    }
+
     /// Durably removes all snapshots.
     pub(crate) fn clear(&self) -> Result<(), EngineError> {
         for path in self.complete()? {

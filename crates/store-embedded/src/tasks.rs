@@ -8,11 +8,12 @@ use std::{
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tenure_store::state::Command;
+use tenure_store::{Revision, state::Command};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::{
     core::{Core, Proposed, survey},
+    erasure,
     fatal::FatalHook,
     raft::{Leadership, Member, Proposal},
     rejoin,
@@ -42,7 +43,8 @@ impl Compaction {
 }
 
 /// Spawns all background tasks. Each one exits when the server shuts down.
-pub(crate) fn start(core: &Arc<Core>, compaction: Compaction, fatal: FatalHook) {
+pub(crate) fn start(core: &Arc<Core>, compaction: Compaction, erased: Option<Revision>, fatal: FatalHook) {
+    tokio::spawn(until_stopped(Arc::clone(core), erasure::run(Arc::clone(core), erased)));
     tokio::spawn(until_stopped(Arc::clone(core), progress(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), survey::run(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), expire_leases(Arc::clone(core))));

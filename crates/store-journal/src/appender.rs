@@ -320,7 +320,11 @@ impl Appender {
     fn apply_entry(&mut self, mark: Mark, entry: Entry, bytes: usize) -> Vec<Reply> {
         self.large_entry_since = (bytes > LARGE_ENTRY_BYTES).then(Instant::now);
         let seen = &mut *self.shared.applied();
+        let erasure = seen.replica.state.erasure_request();
         let replies = seen.apply(mark, entry);
+        if seen.replica.state.erasure_request() > erasure {
+            tokio::spawn(snapshot::erase(Arc::downgrade(&self.shared), mark.at));
+        }
         seen.hub.publish(&seen.replica.state);
         if seen.replica.next().is_multiple_of(self.shared.settings.entries_per_snapshot) {
             self.pending_snapshot = Some(seen.replica.clone());

@@ -98,6 +98,10 @@ pub use txn::{
 /// not reached that revision after several intervals, the client may treat the watch as stalled.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Writing this key asks the engine to erase all values that have been replaced or deleted from its durable storage. The
+/// engine does so in the background, and a server that is down does so after its next start.
+pub const ERASE_KEY: &str = "erase";
+
 /// The interface of a store engine. It is object-safe, and is normally used as `Arc<dyn Store>`.
 ///
 /// `Unavailable` means that the call had no effect and may be retried; [`Store::grant`] is the only exception. Any

@@ -99,6 +99,11 @@ impl StoreState {
         self.entries.get(key)
     }
 
+    /// Returns the revision of the latest request to [erase](crate::ERASE_KEY) earlier values.
+    pub fn erasure_request(&self) -> Option<Revision> {
+        self.get(crate::ERASE_KEY).map(|entry| entry.modified)
+    }
+
     /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.entries.len()

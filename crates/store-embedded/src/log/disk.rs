@@ -19,6 +19,7 @@ use redb::{
     BackendError, Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };
 use serde::Serialize;
+use tenure_store::Revision;
 
 use crate::{
     checksum::{self, Unreadable},
@@ -42,6 +43,8 @@ const STAMP: &str = "stamp";
 pub(crate) const VOTE: &str = "vote";
 pub(crate) const PURGED: &str = "purged";
 pub(crate) const COMMITTED: &str = "committed";
+/// Key of the latest request for an erasure that this file has been rewritten for.
+const ERASED: &str = "erased";
 
 /// Returns the simulated duration of the next batch of writes.
 pub(super) type Delay = Arc<dyn Fn() -> Duration + Send + Sync>;
@@ -101,6 +104,7 @@ pub(crate) struct Loaded {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
     pub(crate) committed: Option<LogId>,
+    pub(crate) erased: Option<Revision>,
     /// The log entries, each with its encoded size in bytes.
     pub(crate) entries: Vec<(Entry, usize)>,
 }
@@ -109,7 +113,7 @@ pub(crate) struct Loaded {
 pub(crate) struct Disk {
     path: PathBuf,
     database: Database,
-    delay: Option<Delay>,
+    backend: LogBackend,
 }
 
 impl fmt::Debug for Disk {
@@ -122,7 +126,7 @@ impl fmt::Debug for Disk {
 #[derive(Debug)]
 pub(crate) enum LogOp<'a> {
     Put(u64, &'a [u8]),
-    Meta(&'static str, &'a [u8]),
+    Meta(&'a str, &'a [u8]),
     RemoveMeta(&'static str),
     Remove(RangeInclusive<u64>),
 }
@@ -149,7 +153,7 @@ impl Disk {
     /// `has_identity` says whether the data directory has an identity file. Until that file exists, the log cannot
     /// contain any acknowledged write.
     pub(crate) fn open(path: &Path, backend: &LogBackend, has_identity: bool) -> Result<(Disk, Loaded), EngineError> {
-        let delay = backend.delay.clone();
+        let kind = backend.clone();
         let io_error = |e| EngineError::io(path.display(), e);
         let backend = Boxed((backend.open)(path).map_err(io_error)?);
         if !has_identity && backend.is_unfinished().map_err(|e| io_error(e.into()))? {
@@ -171,7 +175,7 @@ impl Disk {
         }));
         let damaged = |_| Err(EngineError::damaged(path, "the database is corrupt and cannot be opened"));
         let database = opened.unwrap_or_else(damaged)?;
-        let disk = Disk { path: path.to_owned(), database, delay };
+        let disk = Disk { path: path.to_owned(), database, backend: kind };
         let loaded = catch_unwind(AssertUnwindSafe(|| disk.load()))
             .unwrap_or_else(|_| Err("a page of the database is corrupt".to_owned()))
             .map_err(|what| EngineError::damaged(path, what))?;
@@ -183,7 +187,7 @@ impl Disk {
     }
 
     pub(super) fn delay(&self) -> Option<Delay> {
-        self.delay.clone()
+        self.backend.delay.clone()
     }
 
     /// Durably writes the [`Stamp`], which identifies the log's owner. The caller is responsible for syncing the file's
@@ -201,7 +205,7 @@ impl Disk {
             records.push((VOTE, seal_meta(VOTE, &format::Vote::from(*vote))));
             records.push((PURGED, seal_meta(PURGED, &format::LogId::from(*last))));
         }
-        let forgotten = [VOTE, PURGED, COMMITTED].map(LogOp::RemoveMeta);
+        let forgotten = [VOTE, PURGED, COMMITTED, ERASED].map(LogOp::RemoveMeta);
         let meta = records.iter().map(|(key, record)| LogOp::Meta(key, record));
         let changes = [LogOp::Remove(0..=u64::MAX)].into_iter().chain(forgotten).chain(meta);
         self.try_write(changes).map_err(|e| classify_error(&self.path, e))
@@ -211,6 +215,30 @@ impl Disk {
     /// writes.
     pub(crate) fn write<'a>(&self, changes: impl IntoIterator<Item = LogOp<'a>>) -> Result<(), String> {
         self.try_write(changes).map_err(|e| e.to_string())
+    }
+
+    /// Replaces the file with a copy of its records, because redb leaves removed records in its free pages. The caller
+    /// must sync the directory before the next write.
+    pub(super) fn rewrite(&mut self, request: Revision) -> Result<(), redb::Error> {
+        let erased = seal_meta(ERASED, &request);
+        if !self.backend.is_file {
+            return self.try_write([LogOp::Meta(ERASED, &erased)]);
+        }
+        let path = self.path.with_extension("tmp");
+        let file = Boxed((self.backend.open)(&path)?);
+        file.set_len(0).map_err(std::io::Error::from)?;
+        let database = Database::builder().set_cache_size(MAX_CACHE_BYTES).create_with_backend(file)?;
+        let copy = Disk { path, database, backend: self.backend.clone() };
+        let txn = self.database.begin_read()?;
+        let (log, meta) = (txn.open_table(LOG)?, txn.open_table(META)?);
+        let (log, meta): (Vec<_>, Vec<_>) =
+            (log.iter()?.collect::<Result<_, _>>()?, meta.iter()?.collect::<Result<_, _>>()?);
+        let log = log.iter().map(|(index, record)| LogOp::Put(index.value(), record.value()));
+        let meta = meta.iter().map(|(key, record)| LogOp::Meta(key.value(), record.value()));
+        copy.try_write(log.chain(meta).chain([LogOp::Meta(ERASED, &erased)]))?;
+        std::fs::rename(&copy.path, &self.path)?;
+        self.database = copy.database;
+        Ok(())
     }
 
     fn try_write<'a>(&self, changes: impl IntoIterator<Item = LogOp<'a>>) -> Result<(), redb::Error> {
@@ -250,6 +278,7 @@ impl Disk {
         loaded.vote = read_meta::<format::Vote>(&meta, VOTE)?.map(Into::into);
         loaded.purged = read_meta::<format::LogId>(&meta, PURGED)?.map(Into::into);
         loaded.committed = read_meta::<Option<format::LogId>>(&meta, COMMITTED)?.flatten().map(Into::into);
+        loaded.erased = read_meta(&meta, ERASED)?;
         let log = txn.open_table(LOG).map_err(|e| e.to_string())?;
         let mut expected = loaded.purged.as_ref().map_or(0, |id: &LogId| id.index + 1);
         for item in log.iter().map_err(|e| e.to_string())? {

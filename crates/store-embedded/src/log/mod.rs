@@ -20,6 +20,7 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::{Mutex, MutexGuard};
+use tenure_store::Revision;
 use tokio::sync::oneshot;
 
 pub use self::writer::WriterMode;
@@ -81,6 +82,13 @@ impl Log {
     /// Returns how long the write that is in progress has been waiting for the disk.
     pub(crate) fn disk_wait(&self) -> Duration {
         self.writer.disk_wait()
+    }
+
+    /// Rewrites the file without any trace of purged entries, and records that this has completed `request`.
+    pub(crate) async fn rewrite(&self, request: Revision) -> io::Result<()> {
+        let (done, rewritten) = oneshot::channel();
+        self.writer.submit(Write::Rewrite { request, done }).await?;
+        rewritten.await.map_err(|_| writer::exited_error())?
     }
 
     /// Stops the writer once everything in its queue is durable.

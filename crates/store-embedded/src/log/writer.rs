@@ -4,6 +4,7 @@ use std::{io, mem, sync::Arc, thread, time::Duration};
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
+use tenure_store::Revision;
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -49,6 +50,7 @@ pub(super) enum Write {
     Truncate { from: u64 },
     Purge { through: u64, record: Vec<u8> },
     Committed { record: Vec<u8> },
+    Rewrite { request: Revision, done: oneshot::Sender<io::Result<()>> },
     Stop { done: oneshot::Sender<()> },
 }
 
@@ -150,7 +152,17 @@ impl WriterTask {
             self.disk = None;
             self.dir = None;
         }
-        batch.into_iter().for_each(|write| write.finish(&result));
+        batch.into_iter().for_each(|write| write.finish(&result, self));
+    }
+
+    fn rewrite(&mut self, request: Revision) -> io::Result<()> {
+        let (disk, dir) = self.disk.as_mut().zip(self.dir.as_ref()).ok_or_else(exited_error)?;
+        disk.rewrite(request).map_err(io::Error::other)?;
+        // After a power loss, the old file could otherwise return without the writes that follow.
+        dir.sync_dir().map_err(io::Error::other).inspect_err(|error| {
+            self.disk = None;
+            self.fatal.trigger(error.to_string());
+        })
     }
 
     fn commit(&mut self, batch: &[Write]) -> Result<(), String> {
@@ -172,7 +184,7 @@ impl Write {
         match self {
             Write::Append { records, .. } => records.iter().map(|(_, record)| record.len()).sum(),
             Write::Vote { record, .. } | Write::Purge { record, .. } | Write::Committed { record } => record.len(),
-            Write::Truncate { .. } | Write::Stop { .. } => 0,
+            Write::Truncate { .. } | Write::Rewrite { .. } | Write::Stop { .. } => 0,
         }
     }
 
@@ -182,16 +194,17 @@ impl Write {
             Write::Vote { record, .. } => vec![LogOp::Meta(VOTE, record)],
             Write::Truncate { from } => vec![LogOp::Remove(*from..=u64::MAX)],
             Write::Purge { through, record } => vec![LogOp::Meta(PURGED, record), LogOp::Remove(0..=*through)],
-            Write::Committed { .. } | Write::Stop { .. } => Vec::new(),
+            Write::Committed { .. } | Write::Rewrite { .. } | Write::Stop { .. } => Vec::new(),
         }
     }
 
     /// Sends the result to the waiting caller. Send errors are ignored, because the caller may have given up.
-    fn finish(self, result: &Result<(), String>) {
+    fn finish(self, result: &Result<(), String>, task: &mut WriterTask) {
         let result = result.clone().map_err(io::Error::other);
         match self {
             Write::Append { done, .. } => done.io_completed(result),
             Write::Vote { done, .. } => drop(done.send(result)),
+            Write::Rewrite { request, done } => drop(done.send(result.and_then(|()| task.rewrite(request)))),
             Write::Stop { done } => drop(done.send(())),
             Write::Truncate { .. } | Write::Purge { .. } | Write::Committed { .. } => {}
         }

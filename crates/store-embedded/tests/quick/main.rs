@@ -5,6 +5,7 @@ mod support;
 
 mod contract;
 mod disk;
+mod erasure;
 mod gate;
 mod successors;
 mod recovered;

@@ -1,9 +1,12 @@
 //! Snapshots of the state. They let a server start without replaying the entire history, and allow the log to be
 //! trimmed.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use super::AppenderError;
@@ -16,33 +19,53 @@ use crate::{
     shared::Shared,
 };
 
+const ERASURE_DELAY: Duration = Duration::from_secs(5);
+
 /// Saves a snapshot and trims the log. Every server calls this at the same log entry and with the same state, but only
 /// the first to do so writes the snapshot. The entries after the previous snapshot are kept, because a server that has
 /// just loaded the previous snapshot still needs them.
-pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
+pub(crate) async fn save(shared: Arc<Shared>, replica: Replica) {
+    let previous = replica.next().saturating_sub(shared.settings.entries_per_snapshot);
+    if let Err(failed) = save_and_trim(&shared, replica, previous).await {
+        warn!("cannot save a snapshot of the journal and trim its log: {failed}; retrying at the next snapshot");
+    }
+}
+
+/// Removes the log entries and snapshots before the entry `request`, which has asked to erase replaced values. Every
+/// server calls this, and tries until one of them has succeeded.
+pub(crate) async fn erase(shared: Weak<Shared>, request: u64) {
+    loop {
+        let Some(replica) = shared.upgrade().map(|shared| shared.applied().replica.clone()) else { return };
+        // The other servers can read the entries up to this snapshot meanwhile.
+        sleep(ERASURE_DELAY).await;
+        let Some(shared) = shared.upgrade() else { return };
+        let oldest = shared.database.read(Space::Log, 0, Instant::now() + shared.settings.request_timeout).await;
+        let next = replica.next();
+        // A database that has lost the request has lost the replacements too.
+        if next <= request || oldest.is_ok_and(|page| page.rows.first().is_none_or(|row| row.at >= request)) {
+            return;
+        }
+        if let Err(failed) = save_and_trim(&shared, replica, next).await {
+            warn!("cannot erase replaced values from the journal: {failed}; retrying in {ERASURE_DELAY:?}");
+        }
+    }
+}
+
+/// Saves a snapshot, and then removes everything that precedes the snapshot before the entry `kept`.
+async fn save_and_trim(shared: &Shared, mut replica: Replica, kept: u64) -> Result<(), DriverError> {
     // Leave the change history out of the snapshot. It is not needed, because watches start with a full listing after a
     // snapshot is loaded.
     replica.state.forget_history();
-    match write(&shared, &replica).await {
-        Ok(true) => debug!(entry = replica.next(), "saved a snapshot of the journal"),
+    if !write(shared, &replica).await? {
         // Do not trim the log. Either another server saved the snapshot, or the database was rolled back in the
         // meantime. After a rollback, the intended trim point may lie beyond the end of the log.
-        Ok(false) => return,
-        Err(failed) => return debug!("cannot save a snapshot of the journal: {failed}; skipping this snapshot"),
+        return Ok(());
     }
-    let interval = shared.settings.entries_per_snapshot;
-    let previous = replica.next().saturating_sub(interval);
-    let trims = [
-        // Keep the last log entry that the previous snapshot covers. That entry is needed to verify that the snapshot
-        // was taken from this log.
-        (Space::Log, previous.saturating_sub(1)),
-        (Space::Snapshot, pieces::first_snapshot_row(previous)),
-    ];
-    for (space, below) in trims {
-        if let Err(failed) = shared.database.trim(space, below).await {
-            return warn!("cannot trim the journal: {failed}; retrying after the next snapshot");
-        }
-    }
+    debug!(entry = replica.next(), "saved a snapshot of the journal");
+    shared.database.trim(Space::Snapshot, pieces::first_snapshot_row(kept)).await?;
+    // Keep the last log entry that the oldest snapshot covers. That entry is needed to verify that the snapshot was taken
+    // from this log.
+    shared.database.trim(Space::Log, kept.saturating_sub(1)).await
 }
 
 /// Writes a snapshot. Returns true if this server wrote the entire snapshot and the snapshot still matches the log.

@@ -6,6 +6,7 @@ mod support;
 mod asleep;
 mod contract;
 mod doubt;
+mod erasure;
 mod failing;
 mod forgotten;
 mod formats;

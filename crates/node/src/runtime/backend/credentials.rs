@@ -2,9 +2,13 @@
 
 pub(in crate::runtime) mod compat;
 
-use std::{collections::BTreeMap, ops::Bound, time::Duration};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
-use tenure_control::{catalog::Catalog, cluster_state::ClusterState, store_entry::Flow};
+use tenure_control::{
+    catalog::Catalog,
+    cluster_state::{ClusterState, Stored},
+    store_entry::{Flow, Phase},
+};
 use tenure_document::{
     catalog::CatalogDocument,
     credentials::KnownParams,
@@ -14,14 +18,15 @@ use tenure_document::{
     },
     id::{CatalogName, FlowId, Revision},
 };
-use tenure_store::Txn;
+use tenure_store::{ERASE_KEY, Txn};
 use tracing::{debug, error, info};
 
 use super::{MAX_FLOWS_PER_COMMIT, ServerBackend};
 use crate::{
     backend::BackendError,
     read_model::ClusterSnapshot,
-    records::{catalogs, join, requests},
+    records::{catalogs, core_revision, join, requests},
+    runtime::calls::STORE_TIMEOUT,
 };
 
 /// Maximum number of flows that are examined at once, because the cluster state is locked meanwhile.
@@ -36,6 +41,8 @@ type Knowledge = BTreeMap<CatalogName, KnownParams>;
 pub(in crate::runtime) struct StoredCredentials {
     /// The term in which all records were found sealed, unless an older node has been in the cluster since.
     sealed_in: Option<Revision>,
+    /// Whether the store still has to be asked to erase the plain text.
+    needs_erasure: bool,
     has_logged_error: bool,
 }
 
@@ -53,13 +60,19 @@ impl StoredCredentials {
             };
             if term.is_none() || term == self.sealed_in {
                 self.sealed_in = term;
+                if term.is_some() && self.needs_erasure {
+                    self.needs_erasure = !server.request_erasure().await;
+                }
                 return has_changed;
             }
             match server.seal_stored_credentials().await {
-                Ok(0) => self.sealed_in = term,
+                Ok(0) => {
+                    self.sealed_in = term;
+                    self.needs_erasure |= server.lacks_erasure().await;
+                }
                 Ok(records) => {
                     info!(records, "sealed the credentials that an earlier release has stored in plain text");
-                    (self.sealed_in, has_changed) = (term, true);
+                    (self.sealed_in, self.needs_erasure, has_changed) = (term, true, true);
                 }
                 // Without the keys, no catalog can change a flow that has credentials. Other catalogs must continue.
                 Err(BackendError::WrongState(why)) => {
@@ -114,6 +127,29 @@ impl ServerBackend {
             knowledge.insert(catalog.document.catalog.clone(), catalog.known_params());
         }
         Ok(records + self.seal_flows(&self.plain_flows(&knowledge).await, &knowledge).await?)
+    }
+
+    /// True if an earlier coordinator may have sealed a flow without asking for the erasure of its plain text.
+    async fn lacks_erasure(&self) -> bool {
+        let sealed = self.read_model.snapshot().records().flows.values().filter_map(|it| it.value.sealed_from).max();
+        let Some(sealed) = sealed else { return false };
+        let stored = self.world.timeout(STORE_TIMEOUT, self.store.read(vec![ERASE_KEY.into()])).await;
+        let request = stored.and_then(Result::ok).and_then(|stored| stored.entries.first().map(|it| it.modified));
+        request.is_none_or(|request| core_revision(request) < sealed)
+    }
+
+    /// Asks the store to erase the plain text, once no node's inbox has a copy. Returns true if it has asked.
+    async fn request_erasure(&self) -> bool {
+        let has_copies = {
+            let snapshot = self.read_model.snapshot();
+            let state = snapshot.records();
+            let is_behind = |(id, flow): (&FlowId, &Stored<Arc<Flow>>)| {
+                let assignment = state.assignments.get(id).filter(|it| it.value.phase != Phase::Released);
+                assignment.is_some_and(|it| Some(it.value.generation) <= flow.value.sealed_from)
+            };
+            state.flows.iter().any(is_behind)
+        };
+        !has_copies && self.commit(Txn::new().put(ERASE_KEY, [])).await.is_ok()
     }
 
     async fn seal_catalog(&self, name: &CatalogName) -> Result<usize, BackendError> {
