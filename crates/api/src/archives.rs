@@ -32,6 +32,7 @@ use crate::{problem::Problem, request};
 const MAX_CONCURRENT_READS: usize = 8;
 /// Maximum time for one read, including the wait for other reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
+const HIDDEN_QUOTE: &str = "[hidden, because the node cannot unseal the flow's credentials]";
 
 /// This node's access to the databases of flows. Clones share the same state.
 #[derive(Clone)]
@@ -52,6 +53,11 @@ pub(crate) trait ArchiveQuery: Serialize + DeserializeOwned + Send + Sync + 'sta
     type Reply: Serialize + DeserializeOwned + Default + Send;
 
     fn run(&self, archive: &dyn Archive, flow: &FlowId) -> impl Future<Output = Result<Self::Reply, String>> + Send;
+
+    /// Returns the texts in a reply that may quote the upstream.
+    fn quotes(_reply: &mut Self::Reply) -> Vec<&mut String> {
+        Vec::new()
+    }
 }
 
 /// A flow's database, and the node that should read it.
@@ -116,10 +122,19 @@ impl Archives {
         document: &Shared<Document>,
         query: &Q,
     ) -> Result<Q::Reply, String> {
-        let read = |connectors: Connectors, spec| async move {
-            let archive = connectors.archive(spec).await.map_err(|reason| reason.detail)?;
+        let read = |connectors: Connectors, spec: Arc<Spec>| async move {
+            let archive = connectors.archive(Arc::clone(&spec)).await.map_err(|reason| reason.detail)?;
             let archive = archive.ok_or("the flow's sink is not a database")?;
-            query.run(&*archive, &document.id).await
+            let mut reply = query.run(&*archive, &document.id).await?;
+            // These texts may have been stored before the flow's credentials were sealed.
+            let quotes = Q::quotes(&mut reply);
+            if !quotes.is_empty() {
+                let credentials = connectors.credentials(&spec).await;
+                for text in quotes {
+                    *text = credentials.as_ref().map_or(HIDDEN_QUOTE.to_owned(), |it| it.redact_record(text, false));
+                }
+            }
+            Ok(reply)
         };
         self.with(document, read).await
     }

@@ -296,4 +296,12 @@ impl ArchiveQuery for GapQuery {
         }
         Ok(reply)
     }
+
+    fn quotes(reply: &mut GapReply) -> Vec<&mut String> {
+        let gaps = reply.listed.iter_mut().flat_map(|view| &mut view.gaps);
+        let texts = gaps.map(|gap| {
+            [Some(&mut gap.detail), gap.last_error.as_mut(), gap.position_before.as_mut(), gap.position_after.as_mut()]
+        });
+        texts.flatten().flatten().collect()
+    }
 }

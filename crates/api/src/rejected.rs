@@ -235,6 +235,12 @@ impl ArchiveQuery for RejectedQuery {
         reply.total = archive.count_rejected(flow, None).await.map_err(detail)?;
         Ok(reply)
     }
+
+    fn quotes(reply: &mut RejectedReply) -> Vec<&mut String> {
+        let texts =
+            reply.records.iter_mut().map(|it| [Some(&mut it.error), Some(&mut it.record), it.original.as_mut()]);
+        texts.flatten().flatten().collect()
+    }
 }
 
 fn view(StoredRejected { id, at, record, .. }: StoredRejected) -> RejectedView {

@@ -50,6 +50,19 @@ impl KnownParams {
         KnownParams(document.params.iter().map(|(name, param)| (name.clone(), of(param))).collect())
     }
 
+    /// Returns what a flow's holder can tell without the catalog: which parameters are secrets in `document`, and which
+    /// have a value that its ID or a label shows.
+    pub fn apparent_in(document: &Document) -> KnownParams {
+        let shown = || document.labels.iter().map(|(_, value)| &**value).chain([document.id.as_str()]);
+        let is_shown = |value: &str| shown().any(|text| text.to_lowercase().contains(&value.to_lowercase()));
+        let of = |param: &Param| match param.plain() {
+            None => Secrecy::Credential,
+            Some(value) if is_shown(value) => Secrecy::Public,
+            Some(_) => Secrecy::Unknown,
+        };
+        KnownParams(document.params.iter().map(|(name, param)| (name.clone(), of(param))).collect())
+    }
+
     /// Adds the parameters that only an `earlier` version of the catalog has.
     #[must_use]
     pub fn or(self, earlier: KnownParams) -> KnownParams {

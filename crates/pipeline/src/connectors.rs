@@ -15,13 +15,14 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::{gap::RecordLoss, grant::Grant, last_commit::LastCommit, supervisor::Exit};
+use tenure_system::keyring;
 
 use crate::{
     gauge::{Gauge, OnPhase},
     loss::LossReport,
     pipeline::{self, LiveFeeds, Parts, WarmUp, drive, memory::MemoryBudget},
     sink::{ClaimError, FenceStates, SinkOpener, archive::Archive},
-    source::{Opener, PipelineView},
+    source::{Opener, PipelineView, SourceSecrets},
     stop::StopSignal,
     world::World,
 };
@@ -81,7 +82,7 @@ impl Connectors {
         on_phase: OnPhase,
     ) -> BoxFuture<'static, Exit> {
         let (opener, world, memory) = (self.opener.clone(), self.world.clone(), self.memory.clone());
-        self.replace_token(&spec.id, spec.has_renewable_token().then(|| Arc::clone(&spec)));
+        self.replace_document(&spec.id, spec.has_renewable_token().then(|| Arc::clone(&spec)));
         let feed = self.live_feeds.as_ref().and_then(|feeds| feeds.prepare(&grant, &spec));
         // Use `then` to save memory. An async block would keep a second copy of the captured values for as long as the
         // flow runs.
@@ -101,9 +102,9 @@ impl Connectors {
         Box::pin(flow)
     }
 
-    /// See [`Opener::replace_token`].
-    pub fn replace_token(&self, flow: &FlowId, latest: Option<Arc<Spec>>) {
-        self.opener.replace_token(flow, latest);
+    /// See [`Opener::replace_document`].
+    pub fn replace_document(&self, flow: &FlowId, latest: Option<Arc<Spec>>) {
+        self.opener.replace_document(flow, latest);
     }
 
     /// Returns a task that finds the quiet flows whose databases have lost commits, and ends their pipelines. It must run
@@ -189,6 +190,18 @@ impl Connectors {
             return Box::pin(ready(Ok(None)));
         }
         Box::pin(self.sinks.open(spec).map(|sink| Ok(sink?.archive())))
+    }
+
+    /// Returns the credentials in the flow's document.
+    ///
+    /// # Errors
+    /// Fails if they cannot be unsealed.
+    pub async fn credentials(&self, spec: &Spec) -> Result<SourceSecrets, Reason> {
+        let spec = match self.opener.keys() {
+            Some(keys) => keyring::opened(spec.clone(), keys).await?,
+            None => spec.clone(),
+        };
+        Ok(SourceSecrets::written_in(&spec.protected_like(&spec).unwrap_or(spec)))
     }
 
     /// Reads the fences of the given flows from their sinks, without claiming or changing anything.

@@ -28,21 +28,42 @@ use crate::{
 pub struct Unsealing<T> {
     inner: Arc<T>,
     keys: Arc<dyn KeySource>,
-    /// The latest documents of the flows that have a renewable token.
-    renewed: Mutex<HashMap<FlowId, Arc<Spec>>>,
+    /// The latest documents of the flows that have a renewable token, or have been protected since their start.
+    latest: Mutex<HashMap<FlowId, Arc<Spec>>>,
 }
 
 impl<T> Unsealing<T> {
     /// Wraps `inner`, using `keys` to decrypt secrets.
     pub fn wrap(inner: T, keys: Arc<dyn KeySource>) -> Arc<Unsealing<T>> {
-        Arc::new(Unsealing { inner: Arc::new(inner), keys, renewed: Mutex::default() })
+        Arc::new(Unsealing { inner: Arc::new(inner), keys, latest: Mutex::default() })
     }
 
-    /// Returns the document with its latest token. A token is never combined with an earlier address.
-    fn with_latest_token(&self, spec: &Arc<Spec>) -> Arc<Spec> {
-        let latest = spec.has_renewable_token().then(|| self.renewed.lock().get(&spec.id).cloned()).flatten();
-        let is_same = |latest: &Arc<Spec>| spec.with_tokens_of(latest).is_some_and(|it| !it.needs_restart(latest));
-        latest.filter(is_same).unwrap_or_else(|| Arc::clone(spec))
+    /// Returns the document with which to open a source: unsealed, and with the flow's latest token and protections.
+    fn current(&self, spec: &Arc<Spec>) -> impl Future<Output = Result<Arc<Spec>, Reason>> + use<T> {
+        let (latest, keys) = (self.latest.lock().get(&spec.id).cloned(), Arc::clone(&self.keys));
+        // A token is never combined with an earlier address.
+        let is_renewed = |latest: &&Arc<Spec>| spec.with_tokens_of(latest).is_some_and(|it| !it.needs_restart(latest));
+        let spec = Arc::clone(latest.as_ref().filter(is_renewed).unwrap_or(spec));
+        async move {
+            let spec = opened(spec, &*keys).await?;
+            Ok(spec.protected_like(latest.as_ref().unwrap_or(&spec)).map_or(spec, Arc::new))
+        }
+    }
+
+    /// Like [`Unsealing::current`], but also loads the keys for the flow's rejected records if those can contain secrets.
+    fn for_reading(&self, spec: &Arc<Spec>) -> impl Future<Output = Result<Arc<Spec>, Reason>> + use<T> {
+        let (spec, keys) = (self.current(spec), Arc::clone(&self.keys));
+        async move {
+            let spec = spec.await?;
+            if keys.record_keys().is_none()
+                && spec.sink.database().is_some()
+                && (!spec.source_secrets().is_empty() || !spec.source.login.is_empty())
+                && let Err(KeysUnavailable(why)) = keys.load_record_keys().await
+            {
+                debug!(flow = %spec.id, why, "cannot read the keys for rejected records; trying again at the next connection");
+            }
+            Ok(spec)
+        }
     }
 }
 
@@ -51,19 +72,6 @@ async fn opened(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reas
         return Ok(spec);
     }
     Box::pin(keyring::opened(Spec::clone(&spec), keys)).await.map(Arc::new)
-}
-
-/// Like [`opened`], but also loads the keys for the flow's rejected records if those can contain secrets.
-async fn opened_for_reading(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
-    let has_secrets = || !spec.source_secrets().is_empty() || !spec.source.login.is_empty();
-    if keys.record_keys().is_none()
-        && spec.sink.database().is_some()
-        && has_secrets()
-        && let Err(KeysUnavailable(why)) = keys.load_record_keys().await
-    {
-        debug!(flow = %spec.id, why, "cannot read the keys for rejected records; trying again at the next connection");
-    }
-    opened(spec, keys).await
 }
 
 /// Decrypts the flow's secrets, but only if its sink uses a sealed secret. Raising the fence to stop a flow needs only
@@ -81,10 +89,10 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         self.inner.run(pipeline, view)
     }
 
-    fn replace_token(&self, flow: &FlowId, latest: Option<Arc<Spec>>) {
+    fn replace_document(&self, flow: &FlowId, latest: Option<Arc<Spec>>) {
         match latest {
-            Some(latest) => self.renewed.lock().insert(flow.clone(), latest),
-            None => self.renewed.lock().remove(flow),
+            Some(latest) => self.latest.lock().insert(flow.clone(), latest),
+            None => self.latest.lock().remove(flow),
         };
     }
 
@@ -94,13 +102,13 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
     }
 
     fn probe(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
-        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
-        Box::pin(async move { inner.probe(&opened(spec, &*keys).await?).await })
+        let (inner, spec) = (self.inner.clone(), self.current(spec));
+        Box::pin(async move { inner.probe(&spec.await?).await })
     }
 
     fn secrets(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<SourceSecrets, Reason>> {
-        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
-        Box::pin(async move { inner.secrets(&opened_for_reading(spec, &*keys).await?).await })
+        let (inner, spec) = (self.inner.clone(), self.for_reading(spec));
+        Box::pin(async move { inner.secrets(&spec.await?).await })
     }
 
     fn keys(&self) -> Option<&dyn KeySource> {
@@ -125,21 +133,19 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         position: Option<&Position>,
         etag: Option<&str>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
-        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), self.with_latest_token(spec));
+        let (inner, spec) = (self.inner.clone(), self.for_reading(spec));
         let (position, etag) = (position.cloned(), etag.map(str::to_owned));
-        Box::pin(async move {
-            inner.open_if_changed(&opened_for_reading(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
-        })
+        Box::pin(async move { inner.open_if_changed(&spec.await?, position.as_ref(), etag.as_deref()).await })
     }
 
     fn converter(&self, spec: &Arc<Spec>, messages: Vec<Bytes>) -> ConverterLoading {
-        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
-        Box::pin(async move { inner.converter(&opened(spec, &*keys).await?, messages).await })
+        let (inner, spec) = (self.inner.clone(), self.current(spec));
+        Box::pin(async move { inner.converter(&spec.await?, messages).await })
     }
 
     fn download(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
-        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), self.with_latest_token(spec));
-        Box::pin(async move { inner.download(&opened(spec, &*keys).await?).await })
+        let (inner, spec) = (self.inner.clone(), self.current(spec));
+        Box::pin(async move { inner.download(&spec.await?).await })
     }
 }
 

@@ -66,6 +66,7 @@ pub(super) fn same_content(a: &InboxOrder, b: &InboxOrder) -> bool {
     let renewed = a.flow.document.with_tokens_of(&b.flow.document);
     (a.flow.restarts, a.flow.origin) == (b.flow.restarts, b.flow.origin)
         && !renewed.as_ref().unwrap_or(&a.flow.document).needs_restart(&b.flow.document)
+        && !a.flow.document.limits_clients_first_in(&b.flow.document)
 }
 
 /// Returns true if `now` has another renewable token than `then`.

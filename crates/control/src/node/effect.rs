@@ -28,8 +28,8 @@ pub enum Effect {
     /// An earlier holder may still be writing to a sink that the flow used before. While the pipeline runs, raise the
     /// fence in those sinks too.
     Start(FlowId, Token, Arc<InboxOrder>, FencedBefore),
-    /// Use the renewed access token in this order for the running flow's next requests.
-    ReplaceToken(FlowId, Arc<InboxOrder>),
+    /// Use the access token, the sealed credentials and the approved hosts of this order for the flow's next requests.
+    ReplaceDocument(FlowId, Arc<InboxOrder>),
     /// Stop a pipeline, either committing or discarding the records that it has read.
     Halt {
         /// The flow to stop.
@@ -150,7 +150,7 @@ impl fmt::Display for Effect {
             Effect::ReopenInbox => write!(f, "reopen the watch on the inbox"),
             Effect::Validity(until) => write!(f, "session valid until {until}"),
             Effect::Start(flow, token, ..) => write!(f, "start {flow} {token}"),
-            Effect::ReplaceToken(flow, _) => write!(f, "replace the access token of {flow}"),
+            Effect::ReplaceDocument(flow, _) => write!(f, "replace the document of {flow}"),
             Effect::Halt { flow, token, flush, by } => {
                 write!(f, "halt {flow} {token} {} by {by}", if *flush { "flush" } else { "drop" })
             }

@@ -95,7 +95,7 @@ impl NodeMachine {
 
     pub(super) fn inbox_has(&mut self, now: Moment, flow: FlowId, order: Arc<InboxOrder>, at: Revision) {
         self.stall_detector.on_activity(now);
-        self.follow_sealing(&flow, &order);
+        self.follow_protection(&flow, &order);
         self.inbox.list(flow, order, at);
     }
 
@@ -108,7 +108,7 @@ impl NodeMachine {
 
     pub(super) fn inbox_put(&mut self, now: Moment, flow: FlowId, order: Arc<InboxOrder>, at: Revision) {
         self.stall_detector.on_activity(now);
-        self.follow_sealing(&flow, &order);
+        self.follow_protection(&flow, &order);
         if self.inbox.put(flow.clone(), order, at) {
             self.reconcile(now, &flow);
         }

@@ -166,7 +166,7 @@ impl NodeMachine {
             self.halt(now, flow, local, true);
         } else if same_content(runs, &order) {
             if has_new_token(runs, &order) {
-                self.out.push(Effect::ReplaceToken(flow.clone(), Arc::clone(&order)));
+                self.out.push(Effect::ReplaceDocument(flow.clone(), Arc::clone(&order)));
             }
             *runs = order;
         } else {

@@ -1,18 +1,31 @@
-//! Keeps a flow connected when the coordinator seals the credentials that its document had in plain text.
+//! Keeps a flow connected when the coordinator protects a record of an earlier release, by sealing its credentials or
+//! recording its row's hosts.
 
 use std::sync::Arc;
 
 use tenure_document::id::FlowId;
 
-use super::{NodeMachine, Stage};
+use super::{Effect, NodeMachine, Stage};
 use crate::store_entry::InboxOrder;
 
 impl NodeMachine {
-    /// If `next` only seals the document of the flow's current order, continues as if that document had always been
-    /// sealed. This machine has no keys, so it would otherwise see an edit.
-    pub(super) fn follow_sealing(&mut self, flow: &FlowId, next: &InboxOrder) {
-        let is_sealed = |order: &&mut Arc<InboxOrder>| next.flow.sealed_from == Some(order.assignment.generation);
-        let Some(current) = self.inbox.order_mut(flow).filter(is_sealed) else { return };
+    /// Lets the flow's next connections use the protections that `next` adds to its current order.
+    pub(super) fn follow_protection(&mut self, flow: &FlowId, next: &Arc<InboxOrder>) {
+        let Some(current) = self.inbox.order_mut(flow) else { return };
+        let is_sealed = next.flow.sealed_from == Some(current.assignment.generation);
+        let gains_hosts = current.flow.document.row_hosts.is_empty() && !next.flow.document.row_hosts.is_empty();
+        if is_sealed || gains_hosts {
+            self.out.push(Effect::ReplaceDocument(flow.clone(), Arc::clone(next)));
+        }
+        if is_sealed {
+            self.follow_sealing(flow, next);
+        }
+    }
+
+    /// Continues as if the document of the flow's current order had always been sealed. This machine has no keys, so it
+    /// would otherwise see an edit.
+    fn follow_sealing(&mut self, flow: &FlowId, next: &InboxOrder) {
+        let Some(current) = self.inbox.order_mut(flow) else { return };
         let plain = current.flow.document.clone();
         let mut orders = vec![current];
         orders.extend(self.connections.warm_order_mut(flow));

@@ -225,7 +225,7 @@ impl World {
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
-            | Effect::ReplaceToken(..)
+            | Effect::ReplaceDocument(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }

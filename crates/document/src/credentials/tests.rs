@@ -116,3 +116,17 @@ fn a_parameter_stays_plain_if_it_could_not_be_removed_from_the_links_to_further_
         assert_eq!(flow.with_credentials_marked(&KnownParams::default()).is_some(), is_marked, "{query}");
     }
 }
+
+#[test]
+fn a_running_flow_gets_the_protections_of_its_latest_document() {
+    let plain = |value: &str| document(json!(value), url("http://h/?api_key={p}")).check().unwrap();
+    let (running, mut latest) = (plain("0123456789"), plain("0123456789").into_document());
+    let hosts = json!([{ "field": "source", "host": "h:80" }, { "field": "source", "host": "other:80" }]);
+    latest.row_hosts = serde_json::from_value(hosts).unwrap();
+    let protected = running.protected_like(&latest).unwrap();
+    assert_eq!(json!(protected.params["p"]), json!({ "value": "0123456789" }));
+    assert_eq!(*protected.row_hosts, latest.row_hosts[..1]);
+    assert_eq!(protected.protected_like(&latest), None);
+    // The flow's ID shows this value.
+    assert_eq!(plain("A").protected_like(&plain("A")), None);
+}

@@ -339,9 +339,10 @@ impl Shell {
             }
             Effect::Validity(until) => self.validity.set(until),
             Effect::Start(flow, token, order, fenced_before) => self.start_flow(flow, token, &order, fenced_before),
-            Effect::ReplaceToken(flow, order) => {
-                self.pipelines.connectors().replace_token(&flow, order.flow.document.clone().check().ok().map(Arc::new))
-            }
+            Effect::ReplaceDocument(flow, order) => self
+                .pipelines
+                .connectors()
+                .replace_document(&flow, order.flow.document.clone().check().ok().map(Arc::new)),
             Effect::Halt { flow, token, flush, by } => self.pipelines.halt(flow, token, flush, by),
             Effect::CloseReader { flow, is_only_reader } => {
                 if let Some(feeds) = self.pipelines.connectors().live_feeds() {
@@ -416,7 +417,7 @@ impl Shell {
                 if !self.machine.flows().contains_key(&flow) {
                     self.release_backlog(&flow);
                     self.pipelines.forget_notices(&flow);
-                    self.pipelines.connectors().replace_token(&flow, None);
+                    self.pipelines.connectors().replace_document(&flow, None);
                 }
                 self.changed_flows.insert(flow);
             }

@@ -194,9 +194,9 @@ pub trait Opener: Send + Sync {
         Ok(())
     }
 
-    /// Makes the flow's later requests use the [renewable token](Document::has_renewable_token) in `latest`. `None`
-    /// forgets the flow.
-    fn replace_token(&self, _flow: &FlowId, _latest: Option<Arc<Spec>>) {}
+    /// Makes the flow's later requests use the [renewable token](Document::has_renewable_token) in `latest`, and
+    /// [its protections](Spec::protected_like). `None` forgets the flow.
+    fn replace_document(&self, _flow: &FlowId, _latest: Option<Arc<Spec>>) {}
 
     /// Checks that this node has the secrets, files and command that the flow's source needs. Connects to nothing.
     fn check(&self, _spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {

@@ -70,6 +70,13 @@ impl SourceSecrets {
         tokio::task::spawn_blocking(read).await.unwrap_or_else(gone)
     }
 
+    /// Returns the secrets whose values are in the unsealed `spec` itself, and which every node therefore knows.
+    pub(crate) fn written_in(spec: &Spec) -> SourceSecrets {
+        let written = spec.source_secrets().into_iter().filter(|(_, place)| matches!(place, Secret::Value(_)));
+        let known = |(name, place)| Some(Known { value: secret::resolve(&place).ok()?, name, place: Some(place) });
+        SourceSecrets(written.filter_map(known).collect())
+    }
+
     /// Returns the value of `text`, resolving it if it is a secret.
     pub fn resolve(&self, text: &Text) -> Result<String, Reason> {
         match text {
@@ -126,7 +133,7 @@ impl SourceSecrets {
 
     /// Redacts secrets from a text in a rejected record, which is mostly real data. The host and path of a secret URL are
     /// therefore left intact. So is the start of a secret, except at the end of a text that `is_cut`.
-    pub(super) fn redact_record(&self, text: &str, is_cut: bool) -> String {
+    pub fn redact_record(&self, text: &str, is_cut: bool) -> String {
         self.without(text.to_owned(), credentials, if is_cut { Prefixes::AtEnd } else { Prefixes::Nowhere })
     }
 

@@ -208,7 +208,7 @@ impl Harness {
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
-            | Effect::ReplaceToken(..)
+            | Effect::ReplaceDocument(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
@@ -248,7 +248,7 @@ impl Harness {
             | Effect::CloseReader { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
-            | Effect::ReplaceToken(..)
+            | Effect::ReplaceDocument(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::UpdateAssignment { .. }
@@ -296,7 +296,7 @@ impl Harness {
             | Effect::WarmUp { .. }
             | Effect::CloseWarmReader(_)
             | Effect::WarnOfRenewalLoop(_)
-            | Effect::ReplaceToken(..)
+            | Effect::ReplaceDocument(..)
             | Effect::WarnOfUpstream(..)
             | Effect::AdoptReader { .. }
             | Effect::Abort(_)

@@ -3,10 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DatabaseAddress, Document, HttpSource, KafkaSource, MessageValue, MqttSource, NatsSource, Param, Secret, Text,
-    fill, leading, placeholders, server_part,
+    DatabaseAddress, Document, HttpSource, KafkaSource, MessageValue, MqttSource, NatsSource, Param, Secret, Spec,
+    Text, fill, leading, placeholders, server_part,
 };
 use crate::{
+    credentials::KnownParams,
     host::{Host, Zone},
     percent,
 };
@@ -134,6 +135,12 @@ impl Document {
         self.row_hosts.iter().zip(&new.row_hosts).any(|(old, new)| old.approved < new.approved)
     }
 
+    /// True if `new` is the first version with hosts from a row, and a client that outlives its connections needs them.
+    pub fn limits_clients_first_in(&self, new: &Document) -> bool {
+        let is_lasting = |it: &RowHost| it.field == HostField::Sink || new.source.get::<KafkaSource>().is_some();
+        self.row_hosts.is_empty() && new.row_hosts.iter().any(is_lasting)
+    }
+
     /// Fills in a URL as a source does: only a placeholder at its start can add URL syntax.
     fn filled(&self, url: &str) -> String {
         let value = |name: &str| match self.params.get(name)? {
@@ -148,6 +155,19 @@ impl Document {
         let (start, rest) =
             leading(url).and_then(|(name, rest)| Some((value(name)?, rest))).unwrap_or((String::new(), url));
         format!("{}{}", start.split('#').next().unwrap_or_default(), fill(rest, encoded))
+    }
+}
+
+impl Spec {
+    /// Returns this spec with the protections that a flow's record gets at an upgrade, or `None` if it has them all.
+    /// `latest` is the newest known document of the flow, and this spec's secrets must be unsealed.
+    pub fn protected_like(&self, latest: &Document) -> Option<Spec> {
+        let mut document = self.with_credentials_marked(&KnownParams::apparent_in(latest));
+        if self.row_hosts.is_empty() && !latest.row_hosts.is_empty() {
+            let own = latest.row_hosts.iter().filter(|it| self.names_host(&it.host));
+            document.get_or_insert_with(|| self.document().clone()).row_hosts = own.cloned().collect();
+        }
+        Some(Spec { document: document?.into(), on_lease_loss: self.on_lease_loss })
     }
 }
 

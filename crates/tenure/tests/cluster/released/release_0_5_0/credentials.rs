@@ -4,10 +4,12 @@ use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::upstream::Upstream;
 
 use super::VERSION;
 use crate::support::{
     cluster::{Bed, TIMEOUT, program, released, until},
+    node::{Node, flow},
     person::{MARKER, command, customers, rows, says, shows, write},
 };
 
@@ -104,4 +106,48 @@ async fn plain_keys_are_sealed_without_a_reconnect_once_the_last_old_node_has_le
     }
     let feeds = bed.server.names().take(ROWS).map(str::to_owned).collect();
     bed.close(&feeds).await;
+}
+
+#[tokio::test]
+async fn a_key_leaves_the_store_and_its_old_echoes_are_hidden() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        match client.number % 2 {
+            0 => client.respond("200 OK", format!("{{\"seq\":1}}\nbad key {MARKER}\n")),
+            _ => client.respond("401 Unauthorized", format!("bad key {MARKER}")),
+        }
+    });
+    let source = json!({ "http": { "url": upstream.url("http") + "?api_key={api_key}" } });
+    let mut document = flow(source, json!({}), json!({ "seq": "/seq" }));
+    document["params"] = json!({ "api_key": MARKER });
+    let mut node = Node::start_as(released(VERSION)).await;
+    node.apply(&document).await;
+    let stored = async |node: &Node, what: &str| {
+        node.api.call(Method::GET, &format!("/v1/flows/f/{what}"), None).await.unwrap_or_default()
+    };
+    for what in ["gaps", "rejected"] {
+        node.until("the old release shows the key", async || stored(&node, what).await.contains(MARKER)).await;
+    }
+    let is_on_disk = |node: &Node| {
+        let files =
+            std::fs::read_dir(&node.plan.data).unwrap().filter_map(|file| std::fs::read(file.ok()?.path()).ok());
+        files.into_iter().any(|bytes| String::from_utf8_lossy(&bytes).contains(MARKER))
+    };
+    assert!(is_on_disk(&node));
+
+    node.restart_as(program()).await;
+    let since = upstream.connections();
+    node.until("the upstream has echoed the key again", async || upstream.connections() > since + 2).await;
+    for what in ["gaps", "rejected"] {
+        node.until("the echo is listed", async || stored(&node, what).await.contains("bad key {api_key}")).await;
+        assert!(!stored(&node, what).await.contains(MARKER));
+    }
+    node.until("the store has erased the key", async || node.log().contains("erased replaced values")).await;
+    assert!(!is_on_disk(&node));
+    let log = node.log();
+    assert!(!log[log.rfind("node started").unwrap()..].contains(MARKER), "{log}");
+
+    node.restart_as(released(VERSION)).await;
+    let since = upstream.connections();
+    node.until("the previous release reads the rewritten store", async || upstream.connections() > since).await;
 }
