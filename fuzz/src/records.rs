@@ -182,7 +182,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
         encode(&verdict),
         encode(&order),
         encode(&CoordinatorRecord { node: n1, session }),
-        encode(&ClusterRecord { id: "c".to_owned(), lineage: 1, loss: None }),
+        encode(&ClusterRecord { id: "c".to_owned(), lineage: 1, loss: None, began_sealed: true }),
     ];
     records.iter().enumerate().map(|(kind, record)| [&[kind as u8], &record[..]].concat()).collect()
 }

@@ -313,7 +313,7 @@ impl SimStore {
 
     /// Bootstraps the cluster by writing the cluster record, as the first server would.
     pub fn found(&self) {
-        let cluster = ClusterRecord { id: "simulated".to_owned(), lineage: 1, loss: None };
+        let cluster = ClusterRecord { id: "simulated".to_owned(), lineage: 1, loss: None, began_sealed: true };
         let txn = Txn::new().put(keys::CLUSTER, records::encode(&cluster));
         drop(self.0.memory.commit(txn).now_or_never());
         self.observe();

@@ -391,7 +391,7 @@ async fn a_delete_request_fails_if_a_cluster_restore_brings_the_flow_back() {
             while !flow().value.forget {
                 tokio::task::yield_now().await;
             }
-            let value = ClusterRecord { id: "c".to_owned(), lineage: 2, loss: None };
+            let value = ClusterRecord { id: "c".to_owned(), lineage: 2, loss: None, began_sealed: true };
             backend.write(|at| Fact::Cluster(Some(Stored { value, created: Revision(1), modified: at })));
             tokio::task::yield_now().await;
             if !is_restored {

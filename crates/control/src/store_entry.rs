@@ -429,6 +429,9 @@ pub struct ClusterRecord {
     /// the loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Loss>,
+    /// False if the release that has created the cluster stored credentials in plain text.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub began_sealed: bool,
 }
 
 /// Describes store entries that the database has lost.

@@ -51,10 +51,11 @@ impl KnownParams {
     }
 
     /// Returns what a flow's holder can tell without the catalog: which parameters are secrets in `document`, and which
-    /// have a value that its ID or a label shows.
+    /// have a value that another field shows.
     pub fn apparent_in(document: &Document) -> KnownParams {
-        let shown = || document.labels.iter().map(|(_, value)| &**value).chain([document.id.as_str()]);
-        let is_shown = |value: &str| shown().any(|text| text.to_lowercase().contains(&value.to_lowercase()));
+        let others = Document { params: BTreeMap::new(), ..document.clone() };
+        let others = serde_json::to_string(&others).unwrap_or_default().to_lowercase();
+        let is_shown = |value: &str| others.contains(&value.to_lowercase());
         let of = |param: &Param| match param.plain() {
             None => Secrecy::Credential,
             Some(value) if is_shown(value) => Secrecy::Public,

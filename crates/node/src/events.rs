@@ -2,7 +2,7 @@
 //! the changes that it sees. Events are informational, for operators and dashboards; no decision may depend on them.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     time::Duration,
 };
@@ -23,6 +23,7 @@ use tokio::sync::watch;
 
 /// Maximum number of events kept for subscribers that reconnect.
 pub const MAX_EVENTS: usize = 4096;
+const HIDDEN_DETAIL: &str = "hidden, because it may quote a credential that is now sealed";
 const MOVE_CANCELLED: &str = "flow.move_cancelled";
 
 /// An event about a flow, a catalog, a node or the coordinator.
@@ -109,6 +110,17 @@ impl Events {
         }
         ring.events.push_back(event);
         self.latest.send_replace(ring.last);
+    }
+
+    /// Removes the details of these flows' earlier reasons, which may quote credentials that are now sealed.
+    pub(crate) fn hide_reasons(&self, flows: &BTreeSet<FlowId>) {
+        let ring = &mut *self.ring.lock();
+        for event in ring.events.iter_mut().filter(|event| event.flow.as_ref().is_some_and(|it| flows.contains(it))) {
+            if let Some(reason) = event.reason.as_mut().filter(|reason| !reason.detail.is_empty()) {
+                event.detail = event.detail.replace(&reason.detail, HIDDEN_DETAIL);
+                reason.detail = HIDDEN_DETAIL.to_owned();
+            }
+        }
     }
 
     /// Subscribes to the number of the latest event.
@@ -399,10 +411,25 @@ fn desired_name(flow: &Flow) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use tenure_document::flow::reason::Code;
+
     use super::*;
 
     fn event() -> Event {
         Event::coordinator_changed(None, Revision(1))
+    }
+
+    #[test]
+    fn only_the_reasons_of_sealed_flows_are_hidden() {
+        let (events, ids) = (Events::default(), ["a", "b"].map(|id| FlowId::new(id).unwrap()));
+        let (node, reason) = (NodeName::new("n").unwrap(), Reason::new(Code::SourceFailed, "bad key 4711"));
+        for id in &ids {
+            let (condition, reason) = (FlowCondition::Running, Some(reason.clone()));
+            events.publish(Event::flow_reported(Moment(0), id, &node, condition, State::Waiting, reason));
+        }
+        events.hide_reasons(&BTreeSet::from([ids[0].clone()]));
+        let has_key = Vec::from_iter(events.after(0).iter().map(|event| format!("{event:?}").matches("4711").count()));
+        assert_eq!(has_key, [0, 2]);
     }
 
     #[test]

@@ -196,14 +196,23 @@ impl ReadModel {
     /// Applies events from the store watch.
     pub fn watched(&self, now: Moment, events: Vec<WatchEvent<Fact>>) {
         let at = {
-            let mut snapshot = self.write();
+            let (mut snapshot, mut sealed) = (self.write(), BTreeSet::new());
             for event in events {
+                if let WatchEvent::Changed(Fact::Flow(id, Some(flow))) = &event
+                    && flow.value.sealed_from.is_some()
+                    && snapshot.records().flows.get(id).map(|before| before.modified) == flow.value.sealed_from
+                {
+                    sealed.insert(id.clone());
+                }
                 if let WatchEvent::Changed(fact) = &event
                     && let Some(event) = Event::of(now, fact, snapshot.records())
                 {
                     self.0.events.publish(event);
                 }
                 snapshot.absorb(now, event);
+            }
+            if !sealed.is_empty() {
+                self.0.events.hide_reasons(&sealed);
             }
             snapshot.revision()
         };

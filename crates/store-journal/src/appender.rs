@@ -420,6 +420,10 @@ impl Appender {
         let newest = snapshot::newest(&self.shared, u64::MAX).await?;
         let seen = &mut *self.shared.applied();
         if let Some(replica) = newest.filter(|newest| newest.next() > seen.replica.next()) {
+            // Only an erasure saves a snapshot at such an entry, and its server may have exited before the trim.
+            if !replica.next().is_multiple_of(self.shared.settings.entries_per_snapshot) {
+                tokio::spawn(snapshot::erase(Arc::downgrade(&self.shared), replica.resume_from()));
+            }
             seen.replace(replica);
             self.skipped = true;
         }

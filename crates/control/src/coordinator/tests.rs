@@ -24,7 +24,10 @@ impl Harness {
     fn new() -> Harness {
         let machine = Coordinator::new(name("n1"), Settings::default());
         let mut writer = Harness { machine, revision: 2 };
-        let cluster = Stored::fresh(ClusterRecord { id: "story".to_owned(), lineage: 1, loss: None }, Revision(1));
+        let cluster = Stored::fresh(
+            ClusterRecord { id: "story".to_owned(), lineage: 1, loss: None, began_sealed: true },
+            Revision(1),
+        );
         writer.step(0, Input::Session(Some(SESSION)));
         writer.step(0, Input::Watched(WatchEvent::Begin));
         writer.step(0, Input::Watched(WatchEvent::Has(Fact::Cluster(Some(cluster)))));

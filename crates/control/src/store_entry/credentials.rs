@@ -1,6 +1,10 @@
 //! Marks the credentials that a record has in plain text, because release 0.5.0 or an earlier one has written it.
 
-use tenure_document::{credentials::KnownParams, load::Template};
+use tenure_document::{
+    credentials::KnownParams,
+    flow::spec::{HIDDEN, HasSecrets as _, Secret},
+    load::Template,
+};
 
 use super::{Flow, catalog::Catalog};
 
@@ -13,7 +17,13 @@ impl Flow {
         }
         let mut marked = None;
         if let Some(document) = self.document.with_credentials_marked(known) {
-            marked = Some(Flow { document: document.into(), ..self.clone() });
+            let mut left_unread = self.left_unread.clone();
+            document.clone().change_secrets(&mut |secret| {
+                if let (Secret::Value(value), Some(reason)) = (secret, &mut left_unread) {
+                    reason.detail = reason.detail.replace(value.trim(), HIDDEN);
+                }
+            });
+            marked = Some(Flow { document: document.into(), left_unread, ..self.clone() });
         }
         for (at, former) in self.former_documents.iter().enumerate() {
             if let Some(document) = former.document.with_credentials_marked(known) {

@@ -127,6 +127,6 @@ fn a_running_flow_gets_the_protections_of_its_latest_document() {
     assert_eq!(json!(protected.params["p"]), json!({ "value": "0123456789" }));
     assert_eq!(*protected.row_hosts, latest.row_hosts[..1]);
     assert_eq!(protected.protected_like(&latest), None);
-    // The flow's ID shows this value.
-    assert_eq!(plain("A").protected_like(&plain("A")), None);
+    // The flow's sink shows this value.
+    assert_eq!(plain("STDOUT").protected_like(&plain("STDOUT")), None);
 }

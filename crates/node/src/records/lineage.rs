@@ -13,7 +13,9 @@ const MAX_LINEAGE: u64 = i64::MAX as u64;
 /// lineage is the first component of every fencing token.
 pub fn bootstrap(id: String, lineage: u64) -> Txn {
     let key: Key = keys::CLUSTER.into();
-    Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&ClusterRecord { id, lineage, loss: None }))
+    Txn::new()
+        .guard(Guard::Absent(key.clone()))
+        .put(key, encode(&ClusterRecord { id, lineage, loss: None, began_sealed: true }))
 }
 
 /// Raises the cluster's lineage, which is the first component of every fencing token. All future tokens then have a
@@ -61,7 +63,7 @@ mod tests {
         let store = Memory::new();
         let raise_above = |lineage| super::raise_above(&store, lineage).now_or_never().unwrap();
         assert!(raise_above(7).is_err(), "there is no cluster");
-        let initial = ClusterRecord { id: "c".to_owned(), lineage: 100, loss: None };
+        let initial = ClusterRecord { id: "c".to_owned(), lineage: 100, loss: None, began_sealed: true };
         let txn = Txn::new().put(keys::CLUSTER, encode(&initial));
         assert!(matches!(store.commit(txn).now_or_never(), Some(Committed::Done(_))));
         let now = || decode::<ClusterRecord>(&store.state().get(keys::CLUSTER).unwrap().value).unwrap();

@@ -149,7 +149,7 @@ mod tests {
 
     fn lineage_after(before: u64, clock: u64) -> u64 {
         let store = Memory::new();
-        let cluster = ClusterRecord { id: "c".to_owned(), lineage: before, loss: None };
+        let cluster = ClusterRecord { id: "c".to_owned(), lineage: before, loss: None, began_sealed: true };
         commit(&store, Txn::new().put(keys::CLUSTER, encode(&cluster)));
         restored(&store, clock);
         let after: ClusterRecord = decode(&store.state().get(keys::CLUSTER).unwrap().value).unwrap();

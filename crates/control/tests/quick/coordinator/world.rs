@@ -99,7 +99,7 @@ impl World {
 
     /// Creates an empty cluster whose coordinators have these settings.
     pub(crate) fn with(settings: Settings) -> World {
-        let cluster = ClusterRecord { id: "story".to_owned(), lineage: 1, loss: None };
+        let cluster = ClusterRecord { id: "story".to_owned(), lineage: 1, loss: None, began_sealed: true };
         let mut store = ClusterState::default();
         store.absorb(Fact::Cluster(Some(Stored::fresh(cluster, Revision(1)))));
         World {

@@ -162,7 +162,10 @@ impl Spec {
     /// Returns this spec with the protections that a flow's record gets at an upgrade, or `None` if it has them all.
     /// `latest` is the newest known document of the flow, and this spec's secrets must be unsealed.
     pub fn protected_like(&self, latest: &Document) -> Option<Spec> {
-        let mut document = self.with_credentials_marked(&KnownParams::apparent_in(latest));
+        let may_lack_marks =
+            self.params != latest.params || self.with_credentials_marked(&KnownParams::default()).is_some();
+        let mut document =
+            may_lack_marks.then(|| self.with_credentials_marked(&KnownParams::apparent_in(latest))).flatten();
         if self.row_hosts.is_empty() && !latest.row_hosts.is_empty() {
             let own = latest.row_hosts.iter().filter(|it| self.names_host(&it.host));
             document.get_or_insert_with(|| self.document().clone()).row_hosts = own.cloned().collect();

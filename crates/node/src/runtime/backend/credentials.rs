@@ -129,9 +129,14 @@ impl ServerBackend {
         Ok(records + self.seal_flows(&self.plain_flows(&knowledge).await, &knowledge).await?)
     }
 
-    /// True if an earlier coordinator may have sealed a flow without asking for the erasure of its plain text.
+    /// True if the store may have plain text that no coordinator has asked it to erase.
     async fn lacks_erasure(&self) -> bool {
-        let sealed = self.read_model.snapshot().records().flows.values().filter_map(|it| it.value.sealed_from).max();
+        let sealed = {
+            let snapshot = self.read_model.snapshot();
+            let state = snapshot.records();
+            let is_upgraded = state.cluster.as_ref().is_some_and(|cluster| !cluster.value.began_sealed);
+            state.flows.values().filter_map(|it| it.value.sealed_from).max().or(is_upgraded.then_some(Revision(0)))
+        };
         let Some(sealed) = sealed else { return false };
         let stored = self.world.timeout(STORE_TIMEOUT, self.store.read(vec![ERASE_KEY.into()])).await;
         let request = stored.and_then(Result::ok).and_then(|stored| stored.entries.first().map(|it| it.modified));

@@ -1,5 +1,7 @@
 //! An upgrade seals the credentials that release 0.5.0 has stored in plain text.
 
+use std::fs;
+
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::json;
@@ -128,11 +130,6 @@ async fn a_key_leaves_the_store_and_its_old_echoes_are_hidden() {
     for what in ["gaps", "rejected"] {
         node.until("the old release shows the key", async || stored(&node, what).await.contains(MARKER)).await;
     }
-    let is_on_disk = |node: &Node| {
-        let files =
-            std::fs::read_dir(&node.plan.data).unwrap().filter_map(|file| std::fs::read(file.ok()?.path()).ok());
-        files.into_iter().any(|bytes| String::from_utf8_lossy(&bytes).contains(MARKER))
-    };
     assert!(is_on_disk(&node));
 
     node.restart_as(program()).await;
@@ -142,12 +139,34 @@ async fn a_key_leaves_the_store_and_its_old_echoes_are_hidden() {
         node.until("the echo is listed", async || stored(&node, what).await.contains("bad key {api_key}")).await;
         assert!(!stored(&node, what).await.contains(MARKER));
     }
-    node.until("the store has erased the key", async || node.log().contains("erased replaced values")).await;
-    assert!(!is_on_disk(&node));
+    assert_is_erased(&node).await;
     let log = node.log();
     assert!(!log[log.rfind("node started").unwrap()..].contains(MARKER), "{log}");
 
     node.restart_as(released(VERSION)).await;
     let since = upstream.connections();
     node.until("the previous release reads the rewritten store", async || upstream.connections() > since).await;
+}
+
+#[tokio::test]
+async fn the_key_of_a_removed_flow_leaves_the_store() {
+    let mut document = flow(Upstream::sending("").tcp(), json!({}), json!({ "seq": "/seq" }));
+    document["params"] = json!({ "api_key": MARKER });
+    let mut node = Node::start_as(released(VERSION)).await;
+    node.apply(&document).await;
+    assert_eq!(node.cli("flow rm f").0, 0);
+    assert!(is_on_disk(&node));
+    node.restart_as(program()).await;
+    assert_is_erased(&node).await;
+}
+
+fn is_on_disk(node: &Node) -> bool {
+    let mut files =
+        fs::read_dir(&node.plan.data).expect("a directory").filter_map(|file| fs::read(file.ok()?.path()).ok());
+    files.any(|bytes| String::from_utf8_lossy(&bytes).contains(MARKER))
+}
+
+async fn assert_is_erased(node: &Node) {
+    node.until("the store has erased the key", async || node.log().contains("erased replaced values")).await;
+    assert!(!is_on_disk(node));
 }
