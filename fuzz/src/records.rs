@@ -109,9 +109,9 @@ pub(crate) fn status_push(data: &[u8]) {
         now = Moment(now.0 + 1000);
         let before: Vec<Option<Token>> =
             push.flows.iter().map(|f| statuses.flow(&f.flow).map(|t| t.report.token)).collect();
-        let changed = statuses.receive(now, push.clone()).changed;
+        let changed = statuses.receive(now, push.clone(), |_| ()).changed;
         assert!(changed.iter().all(|id| push.flows.iter().any(|f| f.flow == *id)), "only what was named has changed");
-        assert!(statuses.receive(now, push.clone()) == Default::default(), "the same push again is no news");
+        assert!(statuses.receive(now, push.clone(), |_| ()) == Default::default(), "the same push again is no news");
         if !push.complete && push.gone.is_empty() {
             for (flow, before) in push.flows.iter().zip(before) {
                 let after = statuses.flow(&flow.flow).map(|told| told.report.token);

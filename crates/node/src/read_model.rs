@@ -222,10 +222,10 @@ impl ReadModel {
     /// Applies a node's status report on its flows.
     pub fn reported(&self, now: Moment, report: NodeReport) {
         let (node, covers_all_flows) = (report.node.clone(), report.confirms || report.complete);
-        let mut flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
-        let mut snapshot = self.write();
-        let received = snapshot.statuses.receive(now, report);
-        snapshot.remember(now, &node, &flows, &received);
+        let snapshot = &mut *self.write();
+        let mut received = snapshot.statuses.receive(now, report, |status| snapshot.memories.note(status));
+        let mut flows = std::mem::take(&mut received.listed);
+        snapshot.remember(now, &received);
         received.changed.iter().for_each(|id| snapshot.changes.changed(id));
         received.discarded.iter().for_each(|id| snapshot.recount(id));
         if let Some(report) = received.backlogs.filter(|_| snapshot.records().nodes.contains_key(&node)) {
@@ -240,6 +240,7 @@ impl ReadModel {
             let Some(Examined { health, condition, state, reason, needs_recheck }) = snapshot.examine(now, &id) else {
                 continue;
             };
+            let is_running = (state, condition, &reason) == (State::Running, FlowCondition::Running, &None);
             if health.should_report(condition, reason.as_ref().map(|reason| reason.code)) {
                 let event = Event::flow_reported(now, &id, &node, condition, state, reason);
                 let document = snapshot.records().flows.get(&id).map(|record| &record.value.document);
@@ -248,6 +249,10 @@ impl ReadModel {
             if needs_recheck {
                 snapshot.schedule_recheck(&id);
             }
+            // The warnings about a second connection depend on the time.
+            let is_plain = snapshot.records().flows.get(&id).is_some_and(|it| it.value.document.continuity.is_none());
+            let has_no_problem = snapshot.statuses.flow(&id).is_some_and(|status| status.report.problems.is_empty());
+            snapshot.statuses.set_steady(&id, is_running && is_plain && has_no_problem && !needs_recheck);
         }
     }
 
@@ -499,10 +504,8 @@ impl ClusterSnapshot {
         }
     }
 
-    /// Keeps the facts that a node has just reported. `listed` has the flows whose status was in the report.
-    fn remember(&mut self, now: Moment, node: &NodeName, listed: &[FlowId], received: &Received) {
-        let statuses = listed.iter().filter_map(|id| self.statuses.flow(id));
-        statuses.filter(|it| it.received_at == now && it.series.node == *node).for_each(|it| self.memories.note(it));
+    /// Keeps the facts that a node has just reported.
+    fn remember(&mut self, now: Moment, received: &Received) {
         for facts in &received.facts {
             self.memories.note_facts(now, facts, self.statuses.flow(&facts.flow));
         }
@@ -576,8 +579,9 @@ impl ClusterSnapshot {
         assigned.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Schedules the flow to be examined again when its node next confirms its statuses.
+    /// Schedules the flow to be examined again when its node next confirms or reports its status.
     fn schedule_recheck(&mut self, id: &FlowId) {
+        self.statuses.set_steady(id, false);
         let node = self.statuses.flow(id).map(|status| &status.series.node);
         if let Some(node) = node.filter(|node| self.mirror.latest().nodes.contains_key(*node)) {
             self.rechecks.entry(node.clone()).or_default().insert(id.clone());

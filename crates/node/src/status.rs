@@ -149,8 +149,13 @@ pub struct FlowStatus {
     pub report: FlowReport,
     /// The series of reports that this report arrived in.
     pub series: Arc<Series>,
-    /// When the report was received, by the receiver's clock.
+    /// When the report was received, by the receiver's clock. New counters of a steady flow do not change this time.
     pub received_at: Moment,
+    /// When the report's counters, position and ages were received.
+    pub counted_at: Moment,
+    /// Whether the server has found nothing to report about the running flow, and only its counters have changed since.
+    /// Like an idle flow, such a flow is not examined again.
+    pub is_steady: bool,
     /// The time at which the flow first reported its current stage with its current fencing token. Measured on the
     /// receiving server's clock.
     pub since: Moment,
@@ -173,6 +178,8 @@ pub struct Series {
 /// The effect of one report on the stored statuses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Received {
+    /// The flows in the report, except for those that are steady.
+    pub listed: Vec<FlowId>,
     /// The flows whose stage, reason, kinds of problem or fencing token changed.
     pub changed: Vec<FlowId>,
     /// The flows whose status was discarded, because the node has stopped holding them.
@@ -208,8 +215,8 @@ struct LastNodeReport {
 
 impl Statuses {
     /// Stores a node's status report. A report that arrives out of order is ignored. A flow's entry is ignored if a
-    /// higher fencing token is already known for that flow.
-    pub fn receive(&mut self, now: Moment, push: NodeReport) -> Received {
+    /// higher fencing token is already known for that flow. `note` gets each status that is stored.
+    pub fn receive(&mut self, now: Moment, push: NodeReport, mut note: impl FnMut(&FlowStatus)) -> Received {
         let NodeReport { node, session, number, complete, time, flows, facts, gone, confirms, backlogs } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
             return Received::default();
@@ -234,10 +241,22 @@ impl Statuses {
             discarded.extend(unnamed.map(|(id, _)| id.clone()));
         }
         discarded.retain(|id| self.discard(id, &node));
-        let changed = flows.into_iter().filter_map(|report| self.receive_flow(now, report, &series)).collect();
+        let (mut listed, mut changed) = (Vec::new(), Vec::new());
+        for report in flows {
+            match self.flows.get_mut(&report.flow).filter(|known| known.only_counts_on(&report, &series, now)) {
+                Some(known) => {
+                    (known.report, known.counted_at) = (report, now);
+                    note(known);
+                }
+                None => {
+                    listed.push(report.flow.clone());
+                    changed.extend(self.receive_flow(now, report, &series, &mut note));
+                }
+            }
+        }
         self.nodes.insert(node, LastNodeReport { session, number, series, at: now, time: time.or(before), processors });
         let backlogs = backlogs.map(|report| *report).or_else(|| confirms.then(BacklogReport::default));
-        Received { changed, discarded, facts, backlogs }
+        Received { listed, changed, discarded, facts, backlogs }
     }
 
     /// Discards the status of a flow if it came from `node`, and returns whether it did.
@@ -249,13 +268,26 @@ impl Statuses {
         is_of_node
     }
 
-    fn receive_flow(&mut self, now: Moment, report: FlowReport, series: &Arc<Series>) -> Option<FlowId> {
+    fn receive_flow(
+        &mut self,
+        now: Moment,
+        report: FlowReport,
+        series: &Arc<Series>,
+        note: &mut impl FnMut(&FlowStatus),
+    ) -> Option<FlowId> {
         let id = report.flow.clone();
-        let mut status = FlowStatus { report, series: Arc::clone(series), received_at: now, since: now };
+        let mut status = FlowStatus {
+            report,
+            series: Arc::clone(series),
+            received_at: now,
+            counted_at: now,
+            is_steady: false,
+            since: now,
+        };
         let known = match self.flows.entry(id.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
-                unknown.insert(status);
+                note(unknown.insert(status));
                 return Some(id);
             }
         };
@@ -273,6 +305,7 @@ impl Statuses {
         // Keep the ID that shares its memory with the map's key.
         std::mem::swap(&mut status.report.flow, &mut known.report.flow);
         *known = status;
+        note(known);
         (!is_same).then_some(id)
     }
 
@@ -300,6 +333,11 @@ impl Statuses {
     /// Returns the latest report about a flow.
     pub fn flow(&self, id: &FlowId) -> Option<&FlowStatus> {
         self.flows.get(id)
+    }
+
+    /// Sets [`FlowStatus::is_steady`].
+    pub(crate) fn set_steady(&mut self, id: &FlowId, is_steady: bool) {
+        self.flows.get_mut(id).into_iter().for_each(|status| status.is_steady = is_steady);
     }
 
     /// Discards the report of a flow that was removed.
@@ -337,6 +375,34 @@ impl Series {
 }
 
 impl FlowStatus {
+    /// True if the flow is steady, and `next` differs only in counters that no state or problem depends on.
+    fn only_counts_on(&self, next: &FlowReport, series: &Arc<Series>, now: Moment) -> bool {
+        // Destructure every field, so that a new field does not compile until it is handled here.
+        let FlowReport {
+            flow: _,
+            token,
+            stage,
+            reason,
+            problems,
+            last_error: _,
+            rates,
+            last_record_age_ms,
+            open_for_ms: _,
+            position: _,
+            lag: _,
+            data,
+        } = next;
+        let known = &self.report;
+        self.is_steady
+            && Arc::ptr_eq(&self.series, series)
+            && series.is_fresh(self.received_at, now)
+            && (token, stage, data) == (&known.token, &known.stage, &known.data)
+            && (rates.rejected, rates.committed > 0) == (known.rates.rejected, known.rates.committed > 0)
+            && last_record_age_ms.is_some() == known.last_record_age_ms.is_some()
+            && reason.is_none()
+            && problems.is_empty()
+    }
+
     /// Returns when the node last sent or confirmed this status.
     pub fn accurate_at(&self) -> Moment {
         self.series.accurate_at(self.received_at)
@@ -355,12 +421,12 @@ impl FlowStatus {
 
     /// Returns the time since data last arrived from the upstream, including the age of the report itself.
     pub fn last_record_age(&self, now: Moment) -> Option<Duration> {
-        self.report.last_record_age_ms.map(|ms| Duration::from_millis(ms) + now.since(self.received_at))
+        self.report.last_record_age_ms.map(|ms| Duration::from_millis(ms) + now.since(self.counted_at))
     }
 
     /// Returns the time that the counters of a running flow cover, which may begin before this server started.
     pub fn run_time(&self, now: Moment) -> Duration {
-        let reported = self.report.open_for_ms.map(|ms| Duration::from_millis(ms) + now.since(self.received_at));
+        let reported = self.report.open_for_ms.map(|ms| Duration::from_millis(ms) + now.since(self.counted_at));
         reported.unwrap_or_else(|| now.since(self.since))
     }
 }
@@ -388,6 +454,39 @@ mod tests {
 
     fn push(node: &str, session: u64, number: u64, complete: bool, flows: Vec<FlowReport>) -> NodeReport {
         NodeReport { complete, ..NodeReport::partial(NodeName::new(node).unwrap(), SessionId(session), number, flows) }
+    }
+
+    impl Statuses {
+        fn take(&mut self, now: Moment, push: NodeReport) -> Received {
+            self.receive(now, push, |_| ())
+        }
+    }
+
+    #[test]
+    fn only_new_counters_of_a_steady_flow_need_no_examination() {
+        let (mut statuses, id) = (Statuses::default(), FlowId::new("a").unwrap());
+        let counted = |committed, rejected| FlowReport {
+            rates: Rates { committed, rejected, ..Rates::default() },
+            ..flow("a", 1, HolderStage::Running)
+        };
+        let stopping = FlowReport { stage: HolderStage::Stopping, ..counted(4, 1) };
+        // The report 6 is lost.
+        for (number, report, is_listed) in [
+            (1, counted(1, 0), true),
+            (2, counted(2, 0), false),
+            (3, counted(3, 1), true),
+            (4, counted(4, 1), false),
+            (5, stopping.clone(), true),
+            (7, stopping, true),
+        ] {
+            let now = Moment(number * 5_000);
+            let received =
+                statuses.take(now, NodeReport { confirms: true, ..push("n1", 1, number, false, vec![report.clone()]) });
+            let status = statuses.flow(&id).unwrap();
+            assert_eq!((received.listed.len(), &status.report), (usize::from(is_listed), &report), "{number}");
+            assert_eq!((status.last_record_age(now), status.accurate_at()), (Some(Duration::from_millis(5)), now));
+            statuses.set_steady(&id, true);
+        }
     }
 
     fn confirmation(session: u64, number: u64) -> NodeReport {
@@ -418,27 +517,24 @@ mod tests {
     #[test]
     fn a_status_with_a_lower_token_does_not_overwrite_a_status_with_a_higher_token() {
         let mut statuses = Statuses::default();
-        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 2, HolderStage::Running)]));
-        statuses.receive(Moment(1), push("n2", 1, 1, false, vec![flow("a", 1, HolderStage::Ended)]));
+        statuses.take(Moment(0), push("n1", 1, 1, false, vec![flow("a", 2, HolderStage::Running)]));
+        statuses.take(Moment(1), push("n2", 1, 1, false, vec![flow("a", 1, HolderStage::Ended)]));
         assert_eq!(stage(&statuses, "a"), Some(HolderStage::Running));
     }
 
     #[test]
     fn an_out_of_order_report_from_the_same_session_is_ignored() {
         let mut statuses = Statuses::default();
-        statuses.receive(Moment(0), push("n1", 1, 7, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.take(Moment(0), push("n1", 1, 7, false, vec![flow("a", 1, HolderStage::Running)]));
         assert!(
             statuses
-                .receive(Moment(1), push("n1", 1, 6, false, vec![flow("a", 1, HolderStage::Starting)]))
+                .take(Moment(1), push("n1", 1, 6, false, vec![flow("a", 1, HolderStage::Starting)]))
                 .changed
                 .is_empty()
         );
         assert_eq!(stage(&statuses, "a"), Some(HolderStage::Running));
         assert_eq!(
-            statuses
-                .receive(Moment(2), push("n1", 2, 1, false, vec![flow("a", 1, HolderStage::Waiting)]))
-                .changed
-                .len(),
+            statuses.take(Moment(2), push("n1", 2, 1, false, vec![flow("a", 1, HolderStage::Waiting)])).changed.len(),
             1
         );
     }
@@ -446,12 +542,12 @@ mod tests {
     #[test]
     fn a_status_is_removed_if_a_full_report_from_its_node_omits_it() {
         let mut statuses = Statuses::default();
-        statuses.receive(
+        statuses.take(
             Moment(0),
             push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running), flow("b", 1, HolderStage::Running)]),
         );
-        statuses.receive(Moment(0), push("n2", 1, 1, false, vec![flow("c", 1, HolderStage::Running)]));
-        statuses.receive(Moment(1), push("n1", 1, 2, true, vec![flow("b", 1, HolderStage::Running)]));
+        statuses.take(Moment(0), push("n2", 1, 1, false, vec![flow("c", 1, HolderStage::Running)]));
+        statuses.take(Moment(1), push("n1", 1, 2, true, vec![flow("b", 1, HolderStage::Running)]));
         assert_eq!(
             [stage(&statuses, "a"), stage(&statuses, "b"), stage(&statuses, "c")].map(|s| s.is_some()),
             [false, true, true]
@@ -461,10 +557,10 @@ mod tests {
     #[test]
     fn statuses_stay_fresh_while_their_node_keeps_reporting_that_nothing_has_changed() {
         let mut statuses = Statuses::default();
-        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
-        statuses.receive(Moment(0), push("n2", 1, 1, false, vec![flow("b", 1, HolderStage::Running)]));
-        statuses.receive(Moment(10_000), confirmation(1, 2));
-        statuses.receive(Moment(11_000), push("n1", 1, 3, false, vec![]));
+        statuses.take(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.take(Moment(0), push("n2", 1, 1, false, vec![flow("b", 1, HolderStage::Running)]));
+        statuses.take(Moment(10_000), confirmation(1, 2));
+        statuses.take(Moment(11_000), push("n1", 1, 3, false, vec![]));
         assert!(is_fresh(&statuses, "a", 22_000) && !is_fresh(&statuses, "a", 22_001));
         assert!(!is_fresh(&statuses, "b", 12_001), "the status came from another node");
         let age = statuses.flow(&FlowId::new("a").unwrap()).unwrap().last_record_age(Moment(20_000));
@@ -475,11 +571,11 @@ mod tests {
     fn a_flow_status_goes_stale_if_a_report_from_its_node_was_lost() {
         for (session, number) in [(1, 4), (2, 3)] {
             let mut statuses = Statuses::default();
-            statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
-            statuses.receive(Moment(5000), confirmation(1, 2));
+            statuses.take(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+            statuses.take(Moment(5000), confirmation(1, 2));
             let later = vec![flow("b", 1, HolderStage::Running)];
-            statuses.receive(Moment(6000), push("n1", session, number, false, later));
-            statuses.receive(Moment(15_000), confirmation(session, number + 1));
+            statuses.take(Moment(6000), push("n1", session, number, false, later));
+            statuses.take(Moment(15_000), confirmation(session, number + 1));
             assert!(is_fresh(&statuses, "a", 17_000) && !is_fresh(&statuses, "a", 17_001));
             assert!(is_fresh(&statuses, "b", 27_000));
         }
@@ -488,10 +584,10 @@ mod tests {
     #[test]
     fn a_node_cannot_remove_a_flow_status_reported_by_another_node() {
         let mut statuses = Statuses::default();
-        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
-        statuses.receive(Moment(0), push("n2", 1, 1, false, vec![flow("b", 2, HolderStage::Running)]));
+        statuses.take(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.take(Moment(0), push("n2", 1, 1, false, vec![flow("b", 2, HolderStage::Running)]));
         let gone = ["a", "b"].map(|id| FlowId::new(id).unwrap());
-        let received = statuses.receive(Moment(1), NodeReport { gone: gone.to_vec(), ..confirmation(1, 2) });
+        let received = statuses.take(Moment(1), NodeReport { gone: gone.to_vec(), ..confirmation(1, 2) });
         assert_eq!(received.discarded, gone[..1]);
         assert_eq!([stage(&statuses, "a"), stage(&statuses, "b")], [None, Some(HolderStage::Running)]);
     }
@@ -500,10 +596,10 @@ mod tests {
     fn a_repeated_report_does_not_reset_the_time_at_which_a_flow_entered_its_state() {
         let mut statuses = Statuses::default();
         let since = |statuses: &Statuses| statuses.flow(&FlowId::new("a").unwrap()).unwrap().since;
-        statuses.receive(Moment(1), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
-        statuses.receive(Moment(9), push("n1", 1, 2, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.take(Moment(1), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.take(Moment(9), push("n1", 1, 2, false, vec![flow("a", 1, HolderStage::Running)]));
         assert_eq!(since(&statuses), Moment(1));
-        statuses.receive(Moment(10), push("n1", 1, 3, false, vec![flow("a", 1, HolderStage::Waiting)]));
+        statuses.take(Moment(10), push("n1", 1, 3, false, vec![flow("a", 1, HolderStage::Waiting)]));
         assert_eq!(since(&statuses), Moment(10));
     }
 
@@ -511,7 +607,7 @@ mod tests {
     fn a_node_without_flows_is_considered_silent_when_its_reports_stop() {
         let (mut statuses, n1) = (Statuses::default(), NodeName::new("n1").unwrap());
         assert!(!statuses.is_silent(&n1, SessionId(1), Moment(99_000)));
-        statuses.receive(Moment(0), push("n1", 1, 1, true, vec![]));
+        statuses.take(Moment(0), push("n1", 1, 1, true, vec![]));
         assert!(!statuses.is_silent(&n1, SessionId(1), Moment(12_000)));
         assert!(statuses.is_silent(&n1, SessionId(1), Moment(12_001)));
         assert!(!statuses.is_silent(&n1, SessionId(2), Moment(12_001)));
@@ -520,7 +616,7 @@ mod tests {
     #[test]
     fn a_status_becomes_stale_after_twelve_seconds_without_a_report() {
         let mut statuses = Statuses::default();
-        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.take(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
         let status = statuses.flow(&FlowId::new("a").unwrap()).unwrap();
         assert!(status.to_reported_status(Moment(12_000)).fresh);
         assert!(!status.to_reported_status(Moment(12_001)).fresh);

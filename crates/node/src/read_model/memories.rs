@@ -31,7 +31,7 @@ impl Memories {
     pub(super) fn note(&mut self, status: &FlowStatus) {
         let FlowReport { flow, token, stage, last_record_age_ms, position, .. } = &status.report;
         let last_record =
-            last_record_age_ms.map(|age| PastMoment::before(status.received_at, Duration::from_millis(age)));
+            last_record_age_ms.map(|age| PastMoment::before(status.counted_at, Duration::from_millis(age)));
         self.entry(flow).note_status(*token, *stage, last_record, position.as_deref());
     }
 

@@ -207,7 +207,7 @@ impl Node {
                 for report in link.sent.lock().drain(..).filter(|_| !link.is_losing) {
                     assert!(serde_json::to_vec(&report).unwrap().len() < tenure_store_embedded::MAX_APP_FRAME_BYTES);
                     link.flows_sent += report.flows.len();
-                    let received = link.statuses.receive(self.now, report);
+                    let received = link.statuses.receive(self.now, report, |_| ());
                     link.facts.extend(received.facts);
                     link.backlogs.extend(received.backlogs);
                 }
