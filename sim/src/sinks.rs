@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_codec::record::{Batch, Cell, Position, PositionTag, Row};
+use tenure_codec::record::{Batch, Cell, OpenRows, Position, PositionTag, Row};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -35,7 +35,10 @@ use tenure_pipeline::{
         RowRejection, Target, Ticket, Work, WorkResult,
     },
     committer_task::{Group, ResultSender, ToWriter, WriterCommand},
-    sink::{ClaimError, Claimed, FenceStates, FlowSink, Pacing, SinkOpener, Written, archive::Archive, ledger::Ledger},
+    sink::{
+        ClaimError, Claimed, FenceStates, FlowSink, Pacing, PendingWrite, SinkOpener, Written, archive::Archive,
+        ledger::Ledger,
+    },
     world::World,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -229,6 +232,9 @@ impl Payload for Rows {
     }
     fn weight(&self) -> usize {
         self.0.rows.len() * 32
+    }
+    fn share(&mut self, rows: &mut OpenRows) {
+        rows.take_rows(&mut self.0.rows);
     }
     fn may_wait(&self) -> bool {
         self.0.may_wait
@@ -458,7 +464,7 @@ fn part(member: &Member<Rows>) -> Part {
         aside: aside.map(number).collect(),
         possible_duplicates: possible_duplicates(batch).collect(),
         replayed: batch.replayed.iter().map(row_id).collect(),
-        position: batch.position.as_ref().map(|position| position.0.clone()),
+        position: batch.position.as_ref().map(|position| position.0.as_str().into()),
         tag: batch.tag,
         recording: Recording::Fence,
         skipped: Arc::clone(&what.load.1),
@@ -572,7 +578,7 @@ impl SinkHandle {
                         if let Some(ledger) = &ledger {
                             ledger.claimed(&grant, before);
                         }
-                        return Ok(Claimed { seq, position: position.map(Position), tag });
+                        return Ok(Claimed { seq, position: position.map(|text| Position(text.into())), tag });
                     }
                     Some(Claim::Higher(token)) => return Err(ClaimError::Higher(token)),
                     Some(Claim::InTheWay) => {
@@ -619,13 +625,13 @@ impl FlowSink for SinkHandle {
         Box::pin(async move { raised.await.map(drop) })
     }
 
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> PendingWrite {
         let (hub, commits) = (Arc::clone(&self.hub), self.commits);
         let (grant, strict) = (permit.grant.clone(), permit.until.is_some());
         let Shared { number: sink, line, .. } = &*self.hub.shared;
         let (pid, sink, flow, token) = (line.pid, *sink, grant.flow.clone(), grant.token);
         line.history.record(Event::Sent { pid, sink, flow, token, seq });
-        Box::pin(async move {
+        PendingWrite::running(async move {
             let until = strict.then_some(&grant.validity);
             let (all, database) = (batch.rows.len() as u64, &hub.shared.database);
             let is_bad = |record: &u64| database.refuses(&grant.flow, *record);

@@ -15,7 +15,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::{
-    sink::{ClaimError, Claimed, FlowSink, Written},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written},
     world::World,
 };
 
@@ -58,10 +58,10 @@ impl FlowSink for SimStdout {
         Box::pin(ready(Ok(())))
     }
 
-    fn write(&self, permit: Permit<'_>, _: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, permit: Permit<'_>, _: u64, batch: Batch) -> PendingWrite {
         let (this, flow, token) = (self.clone(), permit.grant.flow.clone(), permit.grant.token);
         let until = permit.until.cloned();
-        Box::pin(async move {
+        PendingWrite::running(async move {
             this.world.sleep(READS).await;
             if until.is_some_and(|until| this.world.now() >= until.get()) {
                 return Written::Failed(Reason::new(Code::LeaseDoubtful, "the session's validity ended before"));

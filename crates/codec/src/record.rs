@@ -5,12 +5,14 @@ mod copy;
 pub(crate) mod identity;
 pub(crate) mod originals;
 pub mod routing;
+mod shared;
 pub mod tap;
 pub mod text;
 
-use std::{any::Any, fmt, sync::Arc};
+use std::{any::Any, fmt};
 
 use bytes::Bytes;
+use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 use tenure_document::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES};
 
@@ -19,8 +21,9 @@ pub use self::{
     copy::BatchCopy,
     identity::{PositionTag, RecordHash},
     originals::RejectionGuard,
+    shared::{OpenRows, RowBytes},
 };
-use self::{originals::Originals, tap::Tap};
+use self::{originals::Originals, shared::SharedRange, tap::Tap};
 
 /// Returns the maximum size of a message for `codec`, with or without compression. A message may contain many lines, so
 /// it may be larger than one record.
@@ -31,19 +34,13 @@ pub fn max_message_bytes(codec: &Codec) -> u32 {
 /// The point from which a feed resumes. It is opaque text defined by the feed: a JSON string without its quotes, or a
 /// JSON number as it was written.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Position(pub Box<str>);
+pub struct Position(pub CompactString);
 
 impl Position {
-    /// Replaces the position. This does not allocate if the length is unchanged, which is the usual case.
+    /// Replaces the position, and reuses the memory of a long one.
     pub fn set(&mut self, text: &str) {
-        if text.len() != self.0.len() {
-            self.0 = text.into();
-            return;
-        }
-        let mut own = String::from(std::mem::take(&mut self.0));
-        own.clear();
-        own.push_str(text);
-        self.0 = own.into();
+        self.0.clear();
+        self.0.push_str(text);
     }
 }
 
@@ -73,8 +70,8 @@ pub struct Rows {
     last: u32,
     /// The records from which the rows were made. They are kept only for a sink that can reject rows.
     originals: Option<Box<Originals>>,
-    /// The contents after `share`. The other fields are then empty.
-    shared: Option<Arc<Rows>>,
+    /// The place of the text, the cells and the spans of the originals, if they are in shared storage.
+    shared: Option<SharedRange>,
 }
 
 /// Maximum room that [`Rows::reserve_first`] makes.
@@ -141,44 +138,34 @@ pub struct Row<'a> {
 }
 
 impl Rows {
-    /// Makes cloning the rows cheap. They are complete, so only [`Rows::replace`] may change them afterwards.
-    fn share(&mut self) {
-        // A clone would otherwise keep a buffer that was reserved for many more rows.
-        if self.spare_bytes() > self.weight() + 2 * MAX_FIRST_ROW_BYTES {
-            *self = self.clone();
-        }
-        self.shared = Some(self.shared.take().unwrap_or_else(|| Arc::new(std::mem::take(self))));
-    }
-
     #[inline]
-    fn contents(&self) -> &Rows {
-        self.shared.as_deref().unwrap_or(self)
+    fn values(&self) -> (&str, &[StoredCell]) {
+        self.shared.as_ref().map_or((&self.text, &self.cells), SharedRange::values)
     }
 
-    /// Returns the memory that the rows use in addition to their [weight](Rows::weight).
-    fn spare_bytes(&self) -> usize {
-        let Rows { text, cells, .. } = self.contents();
-        text.capacity() - text.len() + (cells.capacity() - cells.len()) * size_of::<StoredCell>()
+    /// Returns the size of the values, which is also known before shared storage is sealed.
+    #[inline]
+    fn size(&self) -> Extent {
+        self.shared.as_ref().map_or(self.extent(), |it| Extent { text: it.text.len(), cells: it.cells.len() })
     }
 
     /// Returns the number of rows.
     #[inline]
     pub fn len(&self) -> usize {
-        let Rows { cells, width, .. } = self.contents();
-        cells.len() / (*width).max(1) as usize
+        self.size().cells / self.width.max(1) as usize
     }
 
     /// Returns true if there are no rows.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.contents().cells.is_empty()
+        self.size().cells == 0
     }
 
     /// Returns the row at index `at`.
     #[inline]
     pub fn row(&self, at: usize) -> Row<'_> {
-        let Rows { text, cells, width, .. } = self.contents();
-        Row { text, cells: &cells[at * *width as usize..][..*width as usize] }
+        let ((text, cells), width) = (self.values(), self.width as usize);
+        Row { text, cells: &cells[at * width..][..width] }
     }
 
     /// Iterates over the rows in order.
@@ -189,7 +176,8 @@ impl Rows {
     /// If nothing has been allocated yet, makes room for the values and the original of a first record of `bytes`. The
     /// batches of a slow feed have one row each, and would otherwise grow several times.
     pub fn reserve_first(&mut self, bytes: usize) {
-        if self.text.capacity() == 0 {
+        if self.text.capacity() == 0 && self.cells.is_empty() {
+            self.use_spare_buffers();
             self.text.reserve((2 * bytes).min(MAX_FIRST_ROW_BYTES));
         }
     }
@@ -212,7 +200,10 @@ impl Rows {
 
     /// Returns the number of rows, and the bytes of values, that fit without another allocation.
     pub fn capacity(&self) -> (usize, usize) {
-        let Rows { text, cells, width, originals, .. } = self.contents();
+        if let Some(shared) = &self.shared {
+            return (self.len(), shared.text.len());
+        }
+        let Rows { text, cells, width, originals, .. } = self;
         let copied = originals.as_ref().map_or(0, |originals| originals.copied.min(text.len()));
         let for_originals = text.capacity().saturating_mul(copied) / text.len().max(1);
         (cells.capacity() / (*width).max(1) as usize, text.capacity() - for_originals)
@@ -242,9 +233,7 @@ impl Rows {
 
     /// Replaces a cell of any row.
     pub fn replace(&mut self, row: usize, column: usize, cell: Cell<'_>) {
-        if let Some(shared) = self.shared.take() {
-            *self = Arc::unwrap_or_clone(shared);
-        }
+        self.unshare();
         self.store(row * self.width as usize + column, cell);
     }
 
@@ -340,15 +329,15 @@ impl Rows {
 
     /// Returns the total length of the values in these rows, as text.
     pub fn value_bytes(&self, rows: std::ops::Range<usize>) -> u64 {
-        let Rows { cells, width, .. } = self.contents();
-        cells[rows.start * *width as usize..rows.end * *width as usize].iter().map(|cell| u64::from(cell.length)).sum()
+        let width = self.width as usize;
+        self.values().1[rows.start * width..rows.end * width].iter().map(|cell| u64::from(cell.length)).sum()
     }
 
     /// Returns the approximate memory usage of the rows and the text of their originals, in bytes.
     #[inline]
     pub fn weight(&self) -> usize {
-        let Rows { text, cells, .. } = self.contents();
-        text.len() + size_of_val(cells.as_slice())
+        let Extent { text, cells } = self.size();
+        text + cells * size_of::<StoredCell>()
     }
 }
 
@@ -589,6 +578,8 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     #[test]
@@ -599,7 +590,7 @@ mod tests {
         shared.share();
         let clone = shared.clone();
         shared.replace(1, 1, Cell::Text("c"));
-        assert_eq!((clone.weight(), clone.spare_bytes()), (rows("b").weight(), 0));
+        assert_eq!((clone.weight(), clone.shared.as_ref().unwrap().spare_bytes()), (rows("b").weight(), 0));
         assert_eq!((clone, shared), (rows("b"), rows("c")));
     }
 

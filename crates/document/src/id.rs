@@ -3,11 +3,13 @@
 use std::{fmt, str::FromStr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
-/// The name of a flow: `[a-z0-9][a-z0-9._-]{0,127}`. Cheap to clone.
+/// The name of a flow: `[a-z0-9][a-z0-9._-]{0,127}`. Cheap to clone. A short one is stored inline, so that comparing
+/// thousands of them reads no other memory.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct FlowId(Arc<str>);
+pub struct FlowId(SmolStr);
 
 /// The name of a node: `[a-z0-9][a-z0-9._-]{0,62}`. Cheap to clone. A restarted process keeps its name, but gets a new
 /// [`SessionId`].
@@ -51,7 +53,7 @@ pub struct BadName {
     pub longest: usize,
 }
 
-fn checked(kind: &'static str, longest: usize, given: &str) -> Result<Arc<str>, BadName> {
+fn checked<'g, T: From<&'g str>>(kind: &'static str, longest: usize, given: &'g str) -> Result<T, BadName> {
     let lower = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = given.as_bytes();
     let good = bytes.first().is_some_and(|b| lower(*b))
@@ -90,7 +92,7 @@ macro_rules! name {
 
         impl From<$name> for String {
             fn from(name: $name) -> String {
-                name.0.as_ref().to_owned()
+                name.as_str().to_owned()
             }
         }
 

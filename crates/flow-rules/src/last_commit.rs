@@ -3,6 +3,7 @@
 //! A holder that hands a flow over, releases it or stops it writes a [`LastCommit`] into the flow's assignment. The next
 //! holder can therefore notice that the sink has lost commits or the entire fence.
 
+use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 use tenure_document::{
     flow::{
@@ -31,7 +32,7 @@ pub struct LastCommit {
     pub seq: u64,
     /// The position that was stored with the batch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub position: Option<Box<str>>,
+    pub position: Option<CompactString>,
     /// True if a holder may have committed further batches without reporting them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outdated: bool,
@@ -113,8 +114,10 @@ impl LastCommit {
             Ok(false) => return AfterLostFence::StartAgain,
             // Otherwise a flow whose role may only insert would wait whenever its first holder dies before its claim.
             Err(error) if self.seq == 0 && error.code == Code::SinkRefuses => return AfterLostFence::StartAgain,
-            _ if !reads_again(flow) => return AfterLostFence::Continue(self.position.clone()),
-            Ok(true) if self.position.is_some() => return AfterLostFence::Continue(self.position.clone()),
+            _ if !reads_again(flow) => return AfterLostFence::Continue(self.position.as_deref().map(Box::from)),
+            Ok(true) if self.position.is_some() => {
+                return AfterLostFence::Continue(self.position.as_deref().map(Box::from));
+            }
             Ok(true) => "its table has rows".to_owned(),
             Err(error) => format!("its table cannot be checked for rows ({})", error.detail),
         };

@@ -20,11 +20,13 @@
 //! `sim/model` checks these rules, and `crates/sinks/src/postgres/packed` has their SQL.
 
 use std::{
-    collections::BTreeMap,
-    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    collections::{BTreeMap, HashMap},
+    hash::{Hash, Hasher},
     time::Duration,
 };
 
+use compact_str::CompactString;
+use foldhash::fast::FixedState;
 use tenure_document::{
     id::FlowId,
     moment::Moment,
@@ -81,18 +83,18 @@ pub struct Packer {
     committed: u64,
     committed_at: Moment,
     next_slot: u64,
-    slots: BTreeMap<SlotKey, Slot>,
+    slots: Slots,
     /// Whether each bucket has had an entry since it was last folded.
     has_entries: [bool; BUCKETS as usize],
 }
 
-/// The hash comes first, so that a search does not read the IDs of other flows, which are not in the processor's caches.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-struct SlotKey(u64, FlowId);
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Slots(HashMap<FlowId, Slot, FixedState>);
 
-impl SlotKey {
-    fn of(flow: &FlowId) -> SlotKey {
-        SlotKey(BuildHasherDefault::<DefaultHasher>::new().hash_one(flow), flow.clone())
+/// The model checker needs this to recognise equal states.
+impl Hash for Slots {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        BTreeMap::from_iter(&self.0).hash(state);
     }
 }
 
@@ -102,7 +104,7 @@ struct Slot {
     token: Token,
     holder: Holder,
     seq: u64,
-    position: Option<String>,
+    position: Option<CompactString>,
 }
 
 impl Slot {
@@ -140,7 +142,7 @@ impl Packer {
 
     /// Returns the entry for a batch, or `None` if its flow must join first.
     pub fn entry<'e>(&'e self, batch: &PackedBatch<'e>) -> Option<PackedEntry<'e>> {
-        let slot = self.slots.get(&SlotKey::of(batch.flow)).filter(|slot| slot.is_followed_by(batch))?;
+        let slot = self.slots.0.get(batch.flow).filter(|slot| slot.is_followed_by(batch))?;
         Some(PackedEntry { slot: slot.number, seq: batch.seq, position: batch.position.or(slot.position.as_deref()) })
     }
 
@@ -155,25 +157,25 @@ impl Packer {
     ) {
         (self.committed, self.committed_at) = (self.committed + 1, now);
         for batch in batches {
-            if let Some(slot) = self.slots.get_mut(&SlotKey::of(batch.flow)).filter(|slot| slot.is_followed_by(&batch))
-            {
+            if let Some(slot) = self.slots.0.get_mut(batch.flow).filter(|slot| slot.is_followed_by(&batch)) {
                 slot.seq = batch.seq;
                 if let Some(position) = batch.position {
-                    position.clone_into(slot.position.get_or_insert_default());
+                    let known = slot.position.get_or_insert_default();
+                    known.clear();
+                    known.push_str(position);
                 }
                 self.has_entries[(slot.number % BUCKETS) as usize] = true;
             } else if has_given_slots {
                 let PackedBatch { token, holder, seq, .. } = batch;
-                self.slots.insert(
-                    SlotKey::of(batch.flow),
-                    Slot { number: self.next_slot, token, holder, seq, position: None },
-                );
+                self.slots
+                    .0
+                    .insert(batch.flow.clone(), Slot { number: self.next_slot, token, holder, seq, position: None });
                 self.next_slot += 1;
             }
         }
         for (flow, number) in revoked {
-            if self.slots.get(&SlotKey::of(flow)).is_some_and(|slot| slot.number == *number) {
-                self.slots.remove(&SlotKey::of(flow));
+            if self.slots.0.get(flow).is_some_and(|slot| slot.number == *number) {
+                self.slots.0.remove(flow);
             }
         }
     }

@@ -7,23 +7,28 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::{Moment, Rng},
 };
-use tenure_flow_rules::grant::Permit;
-use tokio::sync::{mpsc, oneshot};
+use tenure_flow_rules::grant::{Grant, Permit};
+use tokio::sync::mpsc;
 
 use crate::{
-    committer::{BatchId, Committer, Effect, HashMap, Input, Payload, Submission, Target, Ticket, Work, WorkResult},
-    sink::Written,
+    committer::{
+        BatchId, Committer, Effect, Input, OpenBatches, Payload, SharedBatch, Submission, Target, Ticket, Work,
+        WorkResult,
+    },
+    sink::{PendingWrite, Written},
     world::World,
 };
 
@@ -61,35 +66,80 @@ pub type ResultSender = mpsc::UnboundedSender<(BatchId, WorkResult)>;
 /// The handle through which flows submit batches to the committer task. A flow has at most one write in flight, so the
 /// queue is never longer than the number of flows.
 pub struct Group<P> {
-    requests: mpsc::UnboundedSender<HandleRequest<P>>,
-    /// Wakes the task for an urgent request. While batches are waiting for the next transaction, other requests stay in
-    /// the queue, so that thousands of low-traffic flows do not each wake the task.
-    urgent: mpsc::Sender<()>,
-    tickets: AtomicU64,
+    queue: Arc<Queue<P>>,
+    requests: mpsc::UnboundedSender<HandleRequest>,
+}
+
+struct Queue<P> {
+    state: Mutex<QueueState<P>>,
     /// The latest value of [`Committer::table_allowance`], in milliseconds.
-    table_allowance: Arc<AtomicU64>,
+    table_allowance: AtomicU64,
+}
+
+struct QueueState<P> {
+    batches: OpenBatches<P>,
+    next_ticket: u64,
+    task: TaskState,
+}
+
+/// Which submissions must wake the task.
+#[derive(Clone, Copy, PartialEq)]
+enum TaskState {
+    Idle,
+    /// Batches are waiting for the next transaction, and only an urgent one wakes the task. Thousands of slow feeds
+    /// therefore reach it together.
+    Gathering,
+    Woken,
+    Exited,
 }
 
 /// A request from a flow's handle to the committer task.
-enum HandleRequest<P> {
-    Submit(Arc<Submission<P>>, oneshot::Sender<Written>),
-    Withdraw(FlowId, Ticket),
+enum HandleRequest {
+    TakeBatches,
+    Withdraw(Arc<dyn AnyBatch>, usize),
     Hurry(FlowId),
 }
 
-/// A guard that withdraws the submission if the caller stops waiting for the result.
-struct Waiting<'w, P> {
-    requests: &'w mpsc::UnboundedSender<HandleRequest<P>>,
-    flow: &'w FlowId,
-    ticket: Ticket,
-    replied: bool,
+/// A [`SharedBatch`] of any sink.
+trait AnyBatch: Send + Sync {
+    fn poll(&self, index: usize, cx: &Context<'_>) -> Poll<PendingWrite>;
+    /// Returns `None` while the batch is open.
+    fn identify(&self, index: usize) -> Option<(FlowId, Ticket)>;
 }
 
-impl<P> Drop for Waiting<'_, P> {
+impl<P: Payload> AnyBatch for SharedBatch<P> {
+    fn poll(&self, index: usize, cx: &Context<'_>) -> Poll<PendingWrite> {
+        let written = ready!(self.poll_reply(index, cx));
+        Poll::Ready(P::conclude(self.part(index).expect("only a sealed batch gets results"), written))
+    }
+
+    fn identify(&self, index: usize) -> Option<(FlowId, Ticket)> {
+        self.part(index).map(|part| (part.flow.clone(), part.ticket))
+    }
+}
+
+/// A flow's part of a shared batch. It keeps the task running, and is withdrawn if it is dropped before its result.
+pub(crate) struct QueuedPart {
+    /// `None` after the result.
+    batch: Option<Arc<dyn AnyBatch>>,
+    index: usize,
+    requests: mpsc::UnboundedSender<HandleRequest>,
+}
+
+impl QueuedPart {
+    /// Waits for the committer's result, and returns what remains of the write.
+    pub(crate) fn poll(&mut self, cx: &Context<'_>) -> Poll<PendingWrite> {
+        let rest = ready!(self.batch.as_ref().map_or(Poll::Pending, |batch| batch.poll(self.index, cx)));
+        self.batch = None;
+        Poll::Ready(rest)
+    }
+}
+
+impl Drop for QueuedPart {
     fn drop(&mut self) {
-        if !self.replied {
+        if let Some(batch) = self.batch.take() {
             // If the task has exited, there is nothing to withdraw.
-            drop(self.requests.send(HandleRequest::Withdraw(self.flow.clone(), self.ticket)));
+            drop(self.requests.send(HandleRequest::Withdraw(batch, self.index)));
         }
     }
 }
@@ -103,63 +153,53 @@ impl<P: Payload> Group<P> {
         results: mpsc::UnboundedReceiver<(BatchId, WorkResult)>,
     ) -> Group<P> {
         let (requests, incoming) = mpsc::unbounded_channel();
-        let (urgent, wake_ups) = mpsc::channel(1);
-        let table_allowance = Arc::<AtomicU64>::default();
+        let state = QueueState { batches: OpenBatches::default(), next_ticket: 0, task: TaskState::Idle };
+        let queue = Arc::new(Queue { state: Mutex::new(state), table_allowance: AtomicU64::new(0) });
         let task = CommitterTask {
             machine: Committer::new(writers.len(), rng),
             world: Arc::clone(&world),
             writers,
-            waiting: HashMap::default(),
-            table_allowance: Arc::clone(&table_allowance),
+            queue: Arc::clone(&queue),
+            taken: Vec::new(),
         };
-        world.spawn(Box::pin(task.run(incoming, wake_ups, results)));
-        Group { requests, urgent, tickets: AtomicU64::new(0), table_allowance }
+        world.spawn(Box::pin(task.run(incoming, results)));
+        Group { queue, requests }
     }
 
     /// Makes the flow's submitted batch urgent. See [`Pacing::hurry`](crate::sink::Pacing::hurry).
     pub fn hurry(&self, flow: &FlowId) {
         // If the task has exited, the flow's write fails at once.
         drop(self.requests.send(HandleRequest::Hurry(flow.clone())));
-        self.wake_task();
     }
 
     /// See [`Committer::table_allowance`].
     pub fn table_allowance(&self) -> Duration {
-        Duration::from_millis(self.table_allowance.load(Ordering::Relaxed))
+        Duration::from_millis(self.queue.table_allowance.load(Ordering::Relaxed))
     }
 
-    fn wake_task(&self) {
-        // If the channel is full, the task is about to wake up anyway.
-        let _full = self.urgent.try_send(());
-    }
-
-    /// Submits one flow's batch and waits for the result.
-    pub async fn write(&self, permit: Permit<'_>, seq: u64, target: Target, load: impl Into<Arc<P>>) -> Written {
-        let ticket = Ticket(self.tickets.fetch_add(1, Ordering::Relaxed));
-        let grant = permit.grant;
-        let submission = Submission {
-            ticket,
-            flow: grant.flow.clone(),
-            token: grant.token,
-            holder: grant.holder,
-            seq,
-            target,
-            until: permit.until.cloned(),
-            load: load.into(),
-        };
+    /// Submits one flow's batch at once.
+    pub fn write(&self, permit: Permit<'_>, seq: u64, target: Target, load: P) -> PendingWrite {
+        let (&Grant { ref flow, token, holder, origin, .. }, until) = (permit.grant, permit.until.cloned());
         // The task must see a strict flow's deadline at once, even if the batch itself may wait.
-        let is_urgent = !submission.load.may_wait() || submission.until.is_some();
-        let (reply, receiver) = oneshot::channel();
-        if self.requests.send(HandleRequest::Submit(Arc::new(submission), reply)).is_err() {
-            return gone();
+        let is_urgent = !load.may_wait() || until.is_some();
+        let mut queue = self.queue.state.lock();
+        let wakes = match queue.task {
+            TaskState::Idle => true,
+            TaskState::Gathering => is_urgent,
+            TaskState::Woken => false,
+            TaskState::Exited => return PendingWrite::done(gone()),
+        };
+        let ticket = Ticket(queue.next_ticket);
+        queue.next_ticket += 1;
+        let part = Submission { ticket, flow: flow.clone(), token, holder, origin, seq, target, until, load };
+        let (batch, index) = queue.batches.add(part);
+        if wakes {
+            queue.task = TaskState::Woken;
+            drop(queue);
+            // A task that exits now fails the batch.
+            drop(self.requests.send(HandleRequest::TakeBatches));
         }
-        if is_urgent {
-            self.wake_task();
-        }
-        let mut waiting = Waiting { requests: &self.requests, flow: &grant.flow, ticket, replied: false };
-        let written = receiver.await.unwrap_or_else(|_| gone());
-        waiting.replied = true;
-        written
+        PendingWrite::queued(QueuedPart { batch: Some(batch), index, requests: self.requests.clone() })
     }
 }
 
@@ -174,37 +214,77 @@ struct CommitterTask<P> {
     machine: Committer<P>,
     world: Arc<dyn World>,
     writers: Vec<ToWriter<P>>,
-    waiting: HashMap<Ticket, oneshot::Sender<Written>>,
-    table_allowance: Arc<AtomicU64>,
+    queue: Arc<Queue<P>>,
+    /// The batches whose flows may still be waiting for results.
+    taken: Vec<Weak<SharedBatch<P>>>,
+}
+
+impl<P> Drop for CommitterTask<P> {
+    fn drop(&mut self) {
+        let mut queue = self.queue.state.lock();
+        queue.task = TaskState::Exited;
+        let open = queue.batches.take();
+        drop(queue);
+        for batch in self.taken.iter().filter_map(Weak::upgrade).chain(open) {
+            batch.parts().for_each(|part| part.reply(gone()));
+        }
+    }
 }
 
 impl<P: Payload> CommitterTask<P> {
     async fn run(
         mut self,
-        mut incoming: mpsc::UnboundedReceiver<HandleRequest<P>>,
-        mut wake_ups: mpsc::Receiver<()>,
+        mut incoming: mpsc::UnboundedReceiver<HandleRequest>,
         mut results: mpsc::UnboundedReceiver<(BatchId, WorkResult)>,
     ) {
-        let mut stepped = self.world.now();
+        let (mut stepped, mut requests) = (self.world.now(), Vec::new());
         loop {
             let first = tokio::select! {
                 biased;
                 Some((batch, result)) = results.recv() => Input::WorkResult(batch, result),
-                wake_up = wake_ups.recv() => match wake_up {
-                    Some(()) => Input::Tick,
-                    None => return,
+                received = incoming.recv_many(&mut requests, usize::MAX) => match received {
+                    0 => return,
+                    _ => Input::Tick,
                 },
-                Some(request) = incoming.recv(), if !self.machine.is_gathering() => input(&mut self.waiting, request),
                 () = self.wake(stepped) => Input::Tick,
             };
+            requests.extend(std::iter::from_fn(|| incoming.try_recv().ok()));
             stepped = self.world.now();
-            let queued = std::iter::from_fn(|| Some(input(&mut self.waiting, incoming.try_recv().ok()?)));
-            let effects = self.machine.step_all(stepped, std::iter::once(first).chain(queued));
-            self.table_allowance.store(self.machine.table_allowance().as_millis() as u64, Ordering::Relaxed);
-            for effect in effects {
-                self.carry_out(effect);
+            self.step(stepped, first, &mut requests);
+            while self.has_batches_to_take() {
+                self.step(stepped, Input::Tick, &mut requests);
             }
         }
+    }
+
+    /// Passes `first`, the new batches and then the `requests` to the state machine, so that a withdrawal follows its batch.
+    fn step(&mut self, now: Moment, first: Input<P>, requests: &mut Vec<HandleRequest>) {
+        let mut queue = self.queue.state.lock();
+        queue.task = TaskState::Woken;
+        let batches = queue.batches.take();
+        drop(queue);
+        self.taken.retain(|batch| batch.strong_count() > 0);
+        self.taken.extend(batches.iter().map(Arc::downgrade));
+        let parts = batches.iter().flat_map(SharedBatch::parts).map(Input::Submit);
+        let requests = requests.drain(..).filter_map(|request| match request {
+            HandleRequest::TakeBatches => None,
+            HandleRequest::Withdraw(batch, index) => batch.identify(index).map(|(flow, it)| Input::Withdraw(flow, it)),
+            HandleRequest::Hurry(flow) => Some(Input::Hurry(flow)),
+        });
+        let effects = self.machine.step_all(now, std::iter::once(first).chain(parts).chain(requests));
+        self.queue.table_allowance.store(self.machine.table_allowance().as_millis() as u64, Ordering::Relaxed);
+        for effect in effects {
+            self.carry_out(effect);
+        }
+    }
+
+    /// Returns true if batches have arrived during the last step. Otherwise, lets the next ones wake the task.
+    fn has_batches_to_take(&self) -> bool {
+        let mut queue = self.queue.state.lock();
+        if queue.batches.is_empty() {
+            queue.task = if self.machine.is_gathering() { TaskState::Gathering } else { TaskState::Idle };
+        }
+        queue.task == TaskState::Woken
     }
 
     /// Sleeps until the committer's next timer is due. `stepped` is the time at which the state machine last ran. A
@@ -221,28 +301,8 @@ impl<P: Payload> CommitterTask<P> {
         match effect {
             Effect::Do { batch, writer, work } => (self.writers[writer])(WriterCommand::Do(batch, work)),
             Effect::Cancel { batch, writer } => (self.writers[writer])(WriterCommand::Cancel(batch)),
-            Effect::Reply(ticket, written) => {
-                // The caller may have dropped its future, in which case the result is discarded.
-                if let Some(reply) = self.waiting.remove(&ticket) {
-                    drop(reply.send(written));
-                }
-            }
+            Effect::Reply(part, written) => part.reply(written),
         }
-    }
-}
-
-/// Converts a flow's request into an input for the state machine, and records which callers are waiting for a result.
-fn input<P>(waiting: &mut HashMap<Ticket, oneshot::Sender<Written>>, request: HandleRequest<P>) -> Input<P> {
-    match request {
-        HandleRequest::Submit(submission, reply) => {
-            waiting.insert(submission.ticket, reply);
-            Input::Submit(submission)
-        }
-        HandleRequest::Withdraw(flow, ticket) => {
-            waiting.remove(&ticket);
-            Input::Withdraw(flow, ticket)
-        }
-        HandleRequest::Hurry(flow) => Input::Hurry(flow),
     }
 }
 
@@ -253,7 +313,7 @@ mod tests {
         flow::OnLeaseLoss,
         token::{Holder, Token},
     };
-    use tenure_flow_rules::grant::{Grant, Validity};
+    use tenure_flow_rules::grant::Validity;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use tenure_codec::{prefetch::prefetch, record::Batch};
 use tenure_document::flow::{Reason, Spec};
 use tenure_flow_rules::grant::{Grant, Permit};
 use tenure_pipeline::sink::{
-    BatchAdvice, ClaimError, Claimed, FlowSink, Pacing, Written, archive::Archive, ledger::Ledger,
+    BatchAdvice, ClaimError, Claimed, FlowSink, Pacing, PendingWrite, archive::Archive, ledger::Ledger,
 };
 
 use crate::{
@@ -24,7 +24,7 @@ pub(crate) trait FlowTable: Pacing + 'static {
     fn raise(self: Arc<Self>, grant: &Grant, will_write: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
     /// Commits a batch. See [`FlowSink::write`].
-    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> impl Future<Output = Written> + Send;
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> PendingWrite;
 
     /// See [`FlowSink::ledger`].
     fn ledger(&self) -> &Ledger;
@@ -50,15 +50,14 @@ pub(crate) trait FlowTable: Pacing + 'static {
 
 pub(crate) struct DatabaseSink<T> {
     table: Arc<T>,
-    rejections: RejectionStreaks,
     retries: Arc<Retries>,
     division: Division,
 }
 
 impl<T: FlowTable> DatabaseSink<T> {
     pub(crate) fn open(table: T, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
-        let (retries, division) = (Arc::new(Retries::of(spec)), Division::of(spec, &rejections));
-        Arc::new(DatabaseSink { table: Arc::new(table), rejections, retries, division })
+        let (division, retries) = (Division::of(spec, &rejections), Arc::new(Retries::of(spec, rejections)));
+        Arc::new(DatabaseSink { table: Arc::new(table), retries, division })
     }
 }
 
@@ -71,26 +70,10 @@ impl<T: FlowTable> FlowSink for DatabaseSink<T> {
         Box::pin(Arc::clone(&self.table).raise(grant, false).map_ok(drop))
     }
 
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (table, rejections, retries) =
-            (Arc::clone(&self.table), self.rejections.clone(), Arc::clone(&self.retries));
-        let (grant, until, division) = (permit.grant.clone(), permit.until.cloned(), self.division.clone());
-        Box::pin(async move {
-            let is_replay = batch.is_beside_feed();
-            let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
-            let (rows, unreadable) = (batch.rows.len() as u64, batch.rejected.len() as u64);
-            let load = NewLoad { batch, rejected_before, retries: Arc::clone(&retries), division: division.clone() };
-            let written = table.write(Permit { grant: &grant, until: until.as_ref() }, seq, load).await;
-            retries.end();
-            retries.deleted.end_write(matches!(written, Written::Committed { .. }));
-            if !is_replay {
-                rejections.note(&grant.flow, &written, rows, unreadable);
-                if matches!(written, Written::Committed { .. }) {
-                    division.committed();
-                }
-            }
-            written
-        })
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> PendingWrite {
+        let rejected_before = if batch.is_beside_feed() { 0 } else { self.retries.streaks.of(&permit.grant.flow) };
+        let (retries, division) = (Arc::clone(&self.retries), self.division.clone());
+        self.table.write(permit, seq, NewLoad { batch, rejected_before, retries, division })
     }
 
     fn prefetch(&self) {

@@ -9,15 +9,19 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use smallvec::SmallVec;
 use tenure_codec::record::{
-    Batch, PositionTag, Rejected, Row,
+    Batch, OpenRows, PositionTag, Rejected, Row,
     routing::{Routing, TableCells},
 };
-use tenure_document::flow::{Reason, Spec};
+use tenure_document::{
+    flow::{Reason, Spec},
+    id::FlowId,
+};
 use tenure_flow_rules::skipped_rows::counts_skipped;
 use tenure_pipeline::{
-    committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Target, route_rejected_reason},
-    sink::BatchAdvice,
+    committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Submission, Target, route_rejected_reason},
+    sink::{BatchAdvice, PendingWrite, Written},
 };
 
 use crate::{
@@ -91,7 +95,7 @@ pub(crate) struct Load<T> {
     pub(crate) batch: Batch,
     pub(crate) retries: Arc<Retries>,
     /// One part for each of the flow's tables, in order.
-    pub(crate) parts: Box<[Part<T>]>,
+    pub(crate) parts: SmallVec<Part<T>, 1>,
     rejected_before: u32,
     division: Division,
     /// Present if the flow has routes.
@@ -117,7 +121,7 @@ struct CombinedParts {
 }
 
 /// What one kind of database adds to a batch for each table, such as the table's description or its encoded rows.
-pub(crate) trait OwnLoad: Send + Sync + 'static {
+pub(crate) trait OwnLoad: Send + Sync + Sized + 'static {
     /// Returns the table's target.
     fn target(&self) -> &Target;
 
@@ -133,9 +137,46 @@ pub(crate) trait OwnLoad: Send + Sync + 'static {
     fn invalid_rows(&self) -> &[RejectedRow] {
         &[]
     }
+
+    /// See [`Payload::share`].
+    fn share(&mut self, _rows: &mut OpenRows) {}
+
+    /// See [`Payload::conclude`]. Unless the write is repeated, its result must pass through [`Load::end`].
+    fn conclude(part: &Submission<Load<Self>>, written: Written) -> PendingWrite {
+        Load::end(part, written)
+    }
+}
+
+/// Returns the number of rows and of rejected records, unless the batch says nothing about the feed.
+fn feed_records(batch: &Batch) -> Option<(u64, u64)> {
+    (!batch.is_beside_feed()).then(|| (batch.rows.len() as u64, batch.rejected.len() as u64))
+}
+
+fn end_write(
+    flow: &FlowId,
+    records: Option<(u64, u64)>,
+    retries: &Retries,
+    division: &Division,
+    written: Written,
+) -> Written {
+    if let Some((rows, unreadable)) = records {
+        retries.streaks.note(flow, &written, rows, unreadable);
+        if matches!(written, Written::Committed { .. }) {
+            division.committed();
+        }
+    }
+    retries.end(written)
 }
 
 impl NewLoad {
+    /// Returns the equivalent of [`Load::end`], for a sink that has no committer.
+    #[cfg(feature = "s3")]
+    pub(crate) fn ending(&self) -> impl FnOnce(&FlowId, Written) -> Written + use<> {
+        let (records, retries, division) =
+            (feed_records(&self.batch), Arc::clone(&self.retries), self.division.clone());
+        move |flow, written| end_write(flow, records, &retries, &division, written)
+    }
+
     /// Calls `own` for each of the flow's tables, with the table's index and its part of the rows.
     pub(crate) fn with<T: OwnLoad>(self, mut own: impl FnMut(usize, TableCells, &mut Batch) -> T) -> Load<T> {
         let NewLoad { mut batch, rejected_before, retries, division } = self;
@@ -144,8 +185,8 @@ impl NewLoad {
             skipped: SkippedRows::new(is_counted),
             own: own(index, cells, &mut batch),
         };
-        let parts: Box<[Part<T>]> = match &division {
-            Division::OneTable { counts_skipped } => Box::new([part(0, TableCells::ALL, *counts_skipped)]),
+        let parts: SmallVec<Part<T>, 1> = match &division {
+            Division::OneTable { counts_skipped } => [part(0, TableCells::ALL, *counts_skipped)].into(),
             Division::Routes(routes) => (routes.routing.tables.iter().enumerate())
                 .map(|(index, table)| part(index, table.cells(), routes.counts_skipped[index]))
                 .collect(),
@@ -177,6 +218,12 @@ impl<T: OwnLoad> Load<T> {
             Some(combined) => combined.targets.join(", ").into(),
             None => Arc::clone(self.parts[0].own.target()),
         }
+    }
+
+    /// Notes the result of a write that is not repeated.
+    pub(crate) fn end(part: &Submission<Load<T>>, written: Written) -> PendingWrite {
+        let Load { batch, retries, division, .. } = &part.load;
+        PendingWrite::done(end_write(&part.flow, feed_records(batch), retries, division, written))
     }
 
     pub(crate) fn has_routes(&self) -> bool {
@@ -214,6 +261,19 @@ impl<T: OwnLoad> Payload for Load<T> {
 
     fn weight(&self) -> usize {
         if self.has_routes() { self.batch.weight() } else { self.parts[0].own.weight(&self.batch) }
+    }
+
+    fn memory(&self) -> usize {
+        self.batch.weight()
+    }
+
+    fn share(&mut self, rows: &mut OpenRows) {
+        rows.take_rows(&mut self.batch.rows);
+        self.parts.iter_mut().for_each(|part| part.own.share(rows));
+    }
+
+    fn conclude(part: &Submission<Self>, written: Written) -> PendingWrite {
+        T::conclude(part, written)
     }
 
     fn routed_targets(&self) -> &[Target] {
@@ -300,7 +360,7 @@ impl<'m, T> TableRows<'m, T> {
         member: &'m Member<Load<T>>,
         ranges: &'m [Range<usize>],
     ) -> impl Iterator<Item = TableRows<'m, T>> {
-        let load = &*member.submission.load;
+        let load = &member.submission.load;
         load.parts.iter().enumerate().map(move |(rank, part)| {
             let mut rows = TableRows { member, rank, part, ranges: Cow::Borrowed(ranges) };
             if load.combined.is_some() {

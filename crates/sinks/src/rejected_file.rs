@@ -18,7 +18,7 @@ use tenure_document::{
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written};
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written};
 
 /// Size at which the file is rotated. It is renamed to `FLOW.ndjson.1`, replacing the previous file of that name.
 const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
@@ -44,13 +44,13 @@ impl FlowSink for WithRejectedFile {
         self.sink.fence(grant)
     }
 
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> PendingWrite {
         if batch.rejected.is_empty() {
             return self.sink.write(permit, seq, batch);
         }
         let (sink, path, grant, until) =
             (Arc::clone(&self.sink), Arc::clone(&self.path), permit.grant.clone(), permit.until.cloned());
-        Box::pin(async move {
+        PendingWrite::running(async move {
             let (file, rejected) = (Arc::clone(&path), batch.rejected.clone());
             let appended = tokio::task::spawn_blocking(move || append(&file, &rejected)).await;
             if let Err(error) = appended.unwrap_or_else(|error| Err(error.into())) {

@@ -63,7 +63,7 @@ impl RejectedHistory {
         found: &[RejectedRow],
         can_count: bool,
     ) -> RejectedWrite<'m, T> {
-        let (submission, load) = (&*member.submission, &*member.submission.load);
+        let (submission, load) = (&*member.submission, &member.submission.load);
         let rows = member.rejected_rows.iter().chain(found).map(|row| load.rejected_record(row));
         let (records, hashes) = merged(load.batch.rejected.iter().cloned().chain(rows), can_count);
         let replaced = load.batch.replayed.to_vec();

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tenure_document::flow::{Document, Reason};
 use tenure_flow_rules::backlog::must_keep_batch;
-use tenure_pipeline::sink::BatchAdvice;
+use tenure_pipeline::sink::{BatchAdvice, Written};
 
-use crate::cleanup::DeletedRejections;
+use crate::{cleanup::DeletedRejections, rejections::RejectionStreaks};
 
 /// Decides for how long one flow's write is repeated, and keeps what the flow must learn about its attempts.
 #[derive(Debug)]
@@ -18,16 +18,18 @@ pub(crate) struct Retries {
     /// How the flow's next attempt can avoid the error of a write that has failed.
     pub(crate) advice: Mutex<Option<BatchAdvice>>,
     pub(crate) deleted: DeletedRejections,
+    pub(crate) streaks: RejectionStreaks,
 }
 
 impl Retries {
-    pub(crate) fn of(flow: &Document) -> Retries {
+    pub(crate) fn of(flow: &Document, streaks: RejectionStreaks) -> Retries {
         Retries {
             keeps_batch: must_keep_batch(flow),
             is_stopping: AtomicBool::new(false),
             error: Mutex::default(),
             advice: Mutex::default(),
             deleted: DeletedRejections::default(),
+            streaks,
         }
     }
 
@@ -38,9 +40,11 @@ impl Retries {
         !self.is_stopping() && (self.keeps_batch || !is_late)
     }
 
-    /// Notes that the write has its result.
-    pub(crate) fn end(&self) {
+    /// Notes that the write has its result, and returns that result.
+    pub(crate) fn end(&self, written: Written) -> Written {
         *self.error.lock() = None;
+        self.deleted.end_write(matches!(written, Written::Committed { .. }));
+        written
     }
 
     pub(crate) fn begin_stop(&self) {

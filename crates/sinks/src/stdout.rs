@@ -17,7 +17,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::grant::{Grant, Permit, Validity};
 use tenure_pipeline::{
-    sink::{ClaimError, Claimed, FenceState, FlowSink, Hub, Written},
+    sink::{ClaimError, Claimed, FenceState, FlowSink, Hub, PendingWrite, Written},
     world::{World, validity_ended},
 };
 use tokio::sync::{mpsc, oneshot, watch};
@@ -149,9 +149,9 @@ impl FlowSink for StdoutSink {
         Box::pin(async move { claim.await.map(drop) })
     }
 
-    fn write(&self, permit: Permit<'_>, _seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, permit: Permit<'_>, _seq: u64, batch: Batch) -> PendingWrite {
         let (hub, flow, until) = (Arc::clone(&self.hub), permit.grant.flow.clone(), permit.until.cloned());
-        Box::pin(async move {
+        PendingWrite::running(async move {
             let printed = async {
                 let (reply, receiver) = oneshot::channel();
                 let job = Job { flow, batch, until: until.clone(), reply };

@@ -6,7 +6,8 @@
 //! The column `counts` has a line for each flow: the number of leading bytes that its ID shares with the previous ID,
 //! the rest of the ID, the records and the bytes. Spaces separate them.
 
-use std::{fmt::Write as _, time::Duration};
+use core::fmt::NumBuffer;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tenure_document::moment::Moment;
@@ -96,7 +97,10 @@ impl<'f> Counts<'f> {
     fn push(&mut self, flow: &'f str, StoredAmount(records, bytes): StoredAmount) {
         // A flow's ID is ASCII.
         let shared = flow.bytes().zip(self.previous.bytes()).take_while(|(one, other)| one == other).count();
-        let _infallible = writeln!(self.text, "{shared} {} {records} {bytes}", &flow[shared..]);
+        let (text, digits) = (&mut self.text, &mut NumBuffer::new());
+        text.extend([(shared as u64).format_into(digits), " ", &flow[shared..], " "]);
+        text.extend([records.format_into(digits), " "]);
+        text.extend([bytes.format_into(digits), "\n"]);
         self.previous = flow;
     }
 

@@ -443,7 +443,7 @@ impl Sources {
                 let address = upstream_address(document, |_| None).unwrap_or_default();
                 let opening = BrokerOpening {
                     spec: Arc::clone(spec),
-                    position: position.filter(|it| !it.0.is_empty()).map(|it| it.0.clone()),
+                    position: position.filter(|it| !it.0.is_empty()).map(|it| it.0.as_str().into()),
                     secrets: secrets.clone(),
                     schemas: SchemaLoader::of(
                         spec,

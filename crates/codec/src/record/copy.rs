@@ -34,10 +34,9 @@ impl BatchCopy {
                 ..batch.clone()
             })));
         }
-        let Rows { text, cells, width, originals, .. } = batch.rows.contents();
+        let ((text, cells), Rows { width, originals, .. }) = (batch.rows.values(), &batch.rows);
         let head: Head<'_> = (batch.position.as_ref().map(|position| &*position.0), batch.tag);
-        let spans = originals.as_deref().map_or(&[][..], Originals::spans);
-        let contents = (head, batch.is_during_replay, text, cells, width, spans);
+        let contents = (head, batch.is_during_replay, text, cells, width, batch.rows.spans());
         let mut packed = Vec::with_capacity(text.len() + 8 * cells.len() + 64);
         postcard::to_extend(&contents, &mut packed).expect("plain values can be serialised");
         // A new allocation has no spare room, unlike one that is shrunk.
@@ -64,7 +63,9 @@ impl BatchCopy {
             Form::Packed { bytes, shared_context } => {
                 size_of::<BatchCopy>() + bytes.len() + shared_context.as_deref().map_or(0, Originals::size)
             }
-            Form::Shared(batch) => batch.weight() + batch.rows.spare_bytes() + SHARED_OVERHEAD_BYTES,
+            Form::Shared(batch) => {
+                batch.weight() + batch.rows.shared.as_ref().map_or(0, |rows| rows.spare_bytes()) + SHARED_OVERHEAD_BYTES
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Cell, Extent, Rejected, Rows,
     context::{EnclosingMessage, Nesting, RejectedContext, RejectionStage},
+    shared::spare_originals,
 };
 
 /// The `meta` and `header` columns of a flow.
@@ -63,6 +64,16 @@ impl Originals {
         &self.spans
     }
 
+    pub(super) fn take_spans(&mut self) -> Vec<OriginalSpan> {
+        std::mem::take(&mut self.spans)
+    }
+
+    /// Forgets everything, but keeps the memory of the spans.
+    pub(super) fn clear(&mut self) {
+        self.spans.clear();
+        *self = Originals { spans: self.take_spans(), ..Originals::default() };
+    }
+
     /// Returns a copy of everything else, unless there is nothing else.
     pub(super) fn without_spans(&self) -> Option<Box<Originals>> {
         let Originals { spans: _, sections, arrival, guard, copied: _ } = self;
@@ -92,7 +103,7 @@ impl Rows {
         let shared = cells.iter().find(|cell| cell.length as usize == record.len() && is_record(cell.start));
         let (start, copied) = shared.map_or((text.len(), record), |cell| (cell.start, ""));
         text.push_str(copied);
-        let originals = self.originals.get_or_insert_default();
+        let originals = self.originals.get_or_insert_with(spare_originals);
         originals.copied += copied.len();
         originals.spans.resize(row, OriginalSpan { start: ABSENT, length: 0, index: ABSENT });
         let (start, index) = (u32::try_from(start).unwrap_or(ABSENT), index.unwrap_or(ABSENT));
@@ -160,13 +171,20 @@ impl Rows {
     /// Like [`Rows::weight`], but includes the index of the originals.
     #[inline]
     pub fn total_weight(&self) -> usize {
-        let index = |it: &Originals| size_of_val(it.spans.as_slice()) + size_of_val(it.sections.as_slice());
-        self.weight() + self.contents().originals.as_deref().map_or(0, index)
+        let own = |it: &Originals| size_of_val(it.spans.as_slice()) + size_of_val(it.sections.as_slice());
+        let shared = self.shared.as_ref().map_or(0, |it| it.spans.len() * size_of::<OriginalSpan>());
+        self.weight() + self.originals.as_deref().map_or(0, own) + shared
+    }
+
+    pub(super) fn spans(&self) -> &[OriginalSpan] {
+        let own = || self.originals.as_deref().map_or(&[][..], Originals::spans);
+        self.shared.as_ref().map_or_else(own, |shared| shared.spans())
     }
 
     fn context(&self, row: usize) -> Option<RejectedContext> {
-        let (text, originals) = (&self.contents().text, self.contents().originals.as_deref()?);
-        let span = originals.spans.get(row).filter(|span| span.start != ABSENT)?;
+        let none = Originals::default();
+        let ((text, _), originals) = (self.values(), self.originals.as_deref().unwrap_or(&none));
+        let span = self.spans().get(row).filter(|span| span.start != ABSENT)?;
         let original = &text[span.start as usize..][..span.length as usize];
         let section = originals.sections[..originals.sections.partition_point(|it| it.first_row <= row)].last();
         let header = section.and_then(|section| section.header.as_deref());
@@ -195,7 +213,7 @@ impl Rejected {
     pub fn of_row(error: impl Into<Box<str>>, raw: &[u8], rows: &Rows, row: usize) -> Rejected {
         let (stage, context) = (RejectionStage::Table, rows.context(row).map(Box::new));
         let mut record = Rejected { stage, context, ..Rejected::valid(error, raw) };
-        rows.contents().originals.iter().flat_map(|it| &it.guard).for_each(|guard| guard(&mut record));
+        rows.originals.iter().flat_map(|it| &it.guard).for_each(|guard| guard(&mut record));
         record
     }
 }

@@ -1,5 +1,6 @@
 //! The values that the spool stores and that parcels carry. Any change to them needs a new format version.
 
+use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 use tenure_codec::decoder::ConnectionContext;
 use tenure_document::{
@@ -53,7 +54,7 @@ pub(crate) struct ScopedPosition {
     /// A checksum of what the position refers to.
     pub(crate) scope: u32,
     /// Empty if the feed had no position yet.
-    pub(crate) text: Box<str>,
+    pub(crate) text: CompactString,
 }
 
 /// What happened to the records of a batch.

@@ -34,20 +34,20 @@ impl<P: Payload> Committer<P> {
                 out.push(Effect::Cancel { batch: *batch, writer: open.writer });
             }
             for entry in gone {
-                out.push(Effect::Reply(entry.submission.ticket, Written::Failed(reason.clone())));
                 open.timed_out_flows.push(entry.submission.flow.clone());
+                out.push(Effect::Reply(entry.submission, Written::Failed(reason.clone())));
             }
         }
-        let mut waiting: Vec<Ticket> = Vec::new();
+        let mut waiting = Vec::new();
         for lane in self.flows.values_mut() {
             let (gone, left) = std::mem::take(&mut lane.next).into_iter().partition(|entry| late(entry));
             lane.next = left;
             let gone: VecDeque<Entry<P>> = gone;
-            waiting.extend(gone.iter().map(|entry| entry.submission.ticket));
+            waiting.extend(gone.into_iter().map(|entry| entry.submission));
         }
         // The map's iteration order is random. Sort, so that the same inputs always produce the same effects.
-        waiting.sort_unstable();
-        out.extend(waiting.into_iter().map(|ticket| Effect::Reply(ticket, Written::Failed(reason.clone()))));
+        waiting.sort_unstable_by_key(|part| part.ticket);
+        out.extend(waiting.into_iter().map(|part| Effect::Reply(part, Written::Failed(reason.clone()))));
     }
 
     /// Removes and returns the submitted batches that match `which` and are still waiting for a writer. All queues are
@@ -69,8 +69,8 @@ impl<P: Payload> Committer<P> {
     }
 
     pub(super) fn reply(&mut self, entry: Entry<P>, written: Written, out: &mut Vec<Effect<P>>) {
-        out.push(Effect::Reply(entry.submission.ticket, written));
         self.release(&entry);
+        out.push(Effect::Reply(entry.submission, written));
     }
 
     pub(super) fn release(&mut self, entry: &Entry<P>) {

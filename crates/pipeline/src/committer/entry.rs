@@ -1,31 +1,41 @@
 //! A submitted batch and the state that the committer tracks for it.
 
-use std::{collections::BTreeSet, fmt, ops::Range, sync::Arc};
+use std::{collections::BTreeSet, fmt, ops::Range};
 
 use smallvec::SmallVec;
-use tenure_codec::record::PositionTag;
+use tenure_codec::record::{OpenRows, PositionTag};
 use tenure_document::{
-    flow::{Reason, reason::Code},
+    flow::{OnLeaseLoss, Reason, reason::Code},
     id::FlowId,
     moment::Moment,
     token::{Holder, Token},
 };
-use tenure_flow_rules::grant::Validity;
+use tenure_flow_rules::grant::{Grant, Validity};
 
 use super::{
-    Nonce, RejectedRow, RowRejection, StoredFence, Target, Ticket,
+    BatchPart, Nonce, RejectedRow, RowRejection, StoredFence, Target, Ticket,
     bisect::{Bisection, MAX_CONSECUTIVE_REJECTED, ProbeError, all_but},
 };
-use crate::sink::{BatchAdvice, Written};
+use crate::sink::{BatchAdvice, PendingWrite, Written};
 
 /// The contents of a batch that a flow wants to make durable. The committer needs only its counts and its size.
-pub trait Payload: Send + Sync + 'static {
+pub trait Payload: Send + Sync + Sized + 'static {
     /// Returns the number of rows for the user's table.
     fn rows(&self) -> usize;
     /// Returns the number of records that were already rejected before the batch reached the sink.
     fn rejected(&self) -> usize;
     /// Returns the approximate size in bytes.
     fn weight(&self) -> usize;
+    /// Returns the memory that the batch keeps alive, in bytes.
+    fn memory(&self) -> usize {
+        self.weight()
+    }
+    /// Moves the contents of a small batch to storage that it shares with other flows.
+    fn share(&mut self, _rows: &mut OpenRows) {}
+    /// Handles the committer's result, on the flow's own thread. The sink may repeat the write.
+    fn conclude(_part: &Submission<Self>, written: Written) -> PendingWrite {
+        PendingWrite::done(written)
+    }
     /// Returns the target of each of the flow's tables if it has routes. [`Submission::target`] then describes all of them.
     fn routed_targets(&self) -> &[Target] {
         &[]
@@ -84,6 +94,8 @@ pub struct Submission<P> {
     pub token: Token,
     /// The process that writes the batch.
     pub holder: Holder,
+    /// See [`Grant::origin`].
+    pub origin: u64,
     /// The batch's sequence number. The fence row must hold `seq - 1`.
     pub seq: u64,
     /// The table and columns to write to.
@@ -91,10 +103,20 @@ pub struct Submission<P> {
     /// For a strict flow, the time at which the node's session expires. The write must stop by that time.
     pub until: Option<Validity>,
     /// The rows.
-    pub load: Arc<P>,
+    pub load: P,
 }
 
 impl<P> Submission<P> {
+    /// Returns a grant under which the batch can be written again.
+    pub fn grant(&self) -> Grant {
+        let (on_lease_loss, validity) = match &self.until {
+            Some(until) => (OnLeaseLoss::Stop, until.clone()),
+            None => (OnLeaseLoss::RideThrough, Validity::until(Moment(u64::MAX))),
+        };
+        let Submission { token, holder, origin, .. } = *self;
+        Grant { flow: self.flow.clone(), token, holder, origin, on_lease_loss, validity, context: None }
+    }
+
     /// Returns whether the fence row has the token, holder and sequence number that must precede this batch.
     pub fn follows(&self, stored: StoredFence) -> bool {
         (stored.token, stored.holder, stored.seq.saturating_add(1)) == (self.token, self.holder, self.seq)
@@ -127,7 +149,7 @@ impl<P: Payload> Submission<P> {
 #[derive(Debug)]
 pub struct Member<P> {
     /// The flow's submission.
-    pub submission: Arc<Submission<P>>,
+    pub submission: BatchPart<P>,
     /// The ranges of rows to write, in order.
     pub rows: SmallVec<Range<usize>, 1>,
     /// The rows to store as rejected records instead, each with the sink's error message.
@@ -145,7 +167,7 @@ pub(super) struct Round {
 
 #[derive(Debug)]
 pub(super) struct Entry<P> {
-    pub(super) submission: Arc<Submission<P>>,
+    pub(super) submission: BatchPart<P>,
     /// The time at which the batch was submitted.
     pub(super) since: Moment,
     /// The nonce of the latest commit attempt, with the number of rows that were rejected in that attempt.
@@ -186,7 +208,7 @@ fn stop_reason(what: fmt::Arguments<'_>, error: &str) -> Reason {
 }
 
 impl<P: Payload> Entry<P> {
-    pub(super) fn new(now: Moment, submission: Arc<Submission<P>>) -> Entry<P> {
+    pub(super) fn new(now: Moment, submission: BatchPart<P>) -> Entry<P> {
         let rejected_rows = submission.load.invalid_rows().to_vec();
         Entry {
             submission,
@@ -250,12 +272,12 @@ impl<P: Payload> Entry<P> {
 
     pub(super) fn member(&self, rows: impl Into<SmallVec<Range<usize>, 1>>) -> Member<P> {
         let rows = rows.into();
-        Member { submission: Arc::clone(&self.submission), rows, rejected_rows: self.rejected_rows.clone() }
+        Member { submission: self.submission.clone(), rows, rejected_rows: self.rejected_rows.clone() }
     }
 
     pub(super) fn start_bisection(&mut self, rejection: &RowRejection) {
         let rows = all_but(self.submission.load.rows(), &self.rejected_rows);
-        let load = &*self.submission.load;
+        let load = &self.submission.load;
         self.bisection = Some(Box::new(Bisection::start(rows, &ProbeError::of(load, rejection), load.is_replay())));
     }
 

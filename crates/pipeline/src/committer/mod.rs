@@ -29,6 +29,7 @@ mod bisect;
 mod dispatch;
 mod pace;
 mod quarantine;
+mod shared_batch;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
@@ -51,7 +52,8 @@ use tenure_document::{
 };
 use tenure_flow_rules::grant::Validity;
 
-pub use self::bisect::MAX_CONSECUTIVE_REJECTED;
+pub(crate) use self::shared_batch::{OpenBatches, SharedBatch};
+pub use self::{bisect::MAX_CONSECUTIVE_REJECTED, shared_batch::BatchPart};
 use crate::sink::{FenceState, Written};
 
 /// Maximum number of rows in one transaction. Doubling it gains less than 10% in throughput, and at this size a
@@ -210,7 +212,7 @@ pub enum Fault {
 #[derive(Debug)]
 pub enum Input<P> {
     /// A flow submits a batch to be made durable.
-    Submit(Arc<Submission<P>>),
+    Submit(BatchPart<P>),
     /// The caller has stopped waiting for this submission. The submission is dropped if it has not been sent to the
     /// sink yet. Otherwise it may still be committed.
     Withdraw(FlowId, Ticket),
@@ -243,7 +245,7 @@ pub enum Effect<P> {
         writer: usize,
     },
     /// Report the result of a submission to its flow.
-    Reply(Ticket, Written),
+    Reply(BatchPart<P>, Written),
 }
 
 /// A hash map with a faster hash function than the standard one, for the maps that are used for every batch.
@@ -409,7 +411,7 @@ impl<P: Payload> Committer<P> {
         [end, later, start].into_iter().flatten().filter(|moment| *moment > now).min()
     }
 
-    fn submit(&mut self, now: Moment, submission: Arc<Submission<P>>) {
+    fn submit(&mut self, now: Moment, submission: BatchPart<P>) {
         if let Some(until) = &submission.until {
             match self.deadlines.iter_mut().find(|(known, _)| known.is_shared_with(until)) {
                 Some((_, tickets)) => drop(tickets.insert(submission.ticket)),

@@ -2,10 +2,7 @@
 //! and rejects rows, and other holders claim its fences. The results reported to the flows must always match the sink's
 //! contents.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use tenure_document::flow::reason::Code;
@@ -247,8 +244,10 @@ impl World {
         let ticket = Ticket(self.tickets);
         self.tickets += 1;
         self.waiting.insert(ticket, ((flow.clone(), seq), rows));
-        let (target, load) = ("t".into(), Arc::new(Rows(rows, rows % 2 == 1)));
-        self.step(Input::Submit(Submission { ticket, flow, token, holder: US, seq, target, until: None, load }.into()));
+        let (target, load) = ("t".into(), Rows(rows, rows % 2 == 1));
+        self.step(Input::Submit(
+            Submission { ticket, flow, token, holder: US, origin: 0, seq, target, until: None, load }.into(),
+        ));
     }
 
     fn result(&mut self, which: usize, fault: InjectedFault) {
@@ -265,7 +264,7 @@ impl World {
                     self.open.insert(batch, work);
                 }
                 Effect::Cancel { .. } => panic!("permits never expire in this test"),
-                Effect::Reply(ticket, written) => self.on_reply(ticket, written),
+                Effect::Reply(part, written) => self.on_reply(part.ticket, written),
             }
         }
         let mut flows = BTreeSet::new();

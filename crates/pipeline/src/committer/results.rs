@@ -300,7 +300,7 @@ impl<P: Payload> Committer<P> {
             match &result {
                 WorkResult::Done { .. } => bisection.passed(),
                 WorkResult::Rejected(rejection) if rejection.fault != Fault::Flow => {
-                    bisection.rejected(&ProbeError::of(&*entry.submission.load, rejection));
+                    bisection.rejected(&ProbeError::of(&entry.submission.load, rejection));
                 }
                 WorkResult::Fenced(rows) if rows.iter().any(|(flow, _)| *flow == entry.submission.flow) => {
                     return self.on_fenced(round, vec![entry], rows.clone(), out);

@@ -1,7 +1,5 @@
 //! Transcript tests of the committer. Each step's effects are rendered as text, one line per effect.
 
-use std::sync::Arc;
-
 use tenure_codec::record::{Position, PositionTag, RecordHash};
 use tenure_document::flow::reason::Code;
 
@@ -98,10 +96,11 @@ impl Scenario {
             flow: FlowId::new(flow).unwrap(),
             token: token(),
             holder: HOLDER,
+            origin: 0,
             seq: 5,
             target: target.into(),
             until,
-            load: Arc::new(Rows(rows, self.may_wait)),
+            load: Rows(rows, self.may_wait),
         };
         self.step(Input::Submit(submission.into()))
     }
@@ -134,7 +133,8 @@ impl Scenario {
         match effect {
             Effect::Do { batch, writer, work } => format!("writer {writer}: {} {}", batch.0, self.describe_work(work)),
             Effect::Cancel { batch, writer } => format!("writer {writer}: cancel {}", batch.0),
-            Effect::Reply(ticket, written) => {
+            Effect::Reply(part, written) => {
+                let ticket = part.ticket;
                 let outcome = match written {
                     Written::Committed { rows, rejected: 0 } => format!("{rows} committed"),
                     Written::Committed { rows, rejected } => format!("{rows} committed, {rejected} rejected"),

@@ -2,7 +2,7 @@
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
 use tenure_document::flow::Spec;
 use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 use tenure_system::keyring::Keyring;
@@ -67,10 +67,10 @@ impl Parts {
     /// Awaits `work`, but abandons it as soon as the flow is asked to stop in any way. It is safe to abandon a claim or the
     /// opening of a source: nothing has been read yet, and the next holder can repeat the claim. However, an abandoned
     /// MQTT login can hide the loss of a session, as `docs/known-limits.md` describes.
-    pub(super) async fn unless_stopped<T>(&self, mut work: BoxFuture<'_, T>) -> Result<T, Exit> {
+    pub(super) async fn unless_stopped<T>(&self, mut work: impl Future<Output = T> + Unpin) -> Result<T, Exit> {
         poll_fn(|cx| match self.stop.watch(cx) {
             Some(_) => Poll::Ready(Err(Exit::Stopped)),
-            None => work.as_mut().poll(cx).map(Ok),
+            None => work.poll_unpin(cx).map(Ok),
         })
         .await
     }

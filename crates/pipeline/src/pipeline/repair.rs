@@ -108,7 +108,7 @@ async fn restore_fence(
             parts.gauge.set_problem(Code::FenceLost, Some(detail));
             commits.keep_rows();
             ledger.record(grant, GapEvent::FenceLost { position: position.as_deref().map(str::to_owned) });
-            claimed.position = position.map(Position);
+            claimed.position = position.map(|text| Position(text.into()));
             seek::store(parts, claimed).await
         }
     }

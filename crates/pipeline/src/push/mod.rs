@@ -39,7 +39,7 @@ use tenure_flow_rules::{
 use tokio::sync::watch;
 
 use crate::{
-    sink::{ClaimError, Claimed, FlowSink, Written, position_scope},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written, position_scope},
     world::{World, validity_ended},
 };
 
@@ -181,9 +181,9 @@ impl FlowSink for PushSink {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> PendingWrite {
         let (push, grant) = (Arc::clone(&self.0), permit.grant.clone());
-        Box::pin(async move {
+        PendingWrite::running(async move {
             let delivered = tokio::select! {
                 biased;
                 () = validity_ended(&*push.world, Some(&grant.validity)) => {

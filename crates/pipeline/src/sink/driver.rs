@@ -10,7 +10,7 @@ use tenure_flow_rules::{
     supervisor::Exit,
 };
 
-use super::{ClaimError, Claimed, FlowSink, Written};
+use super::{ClaimError, Claimed, FlowSink, PendingWrite, Written};
 use crate::{
     gauge::{Gauge, OnPhase, PipelinePhase},
     source::Opener,
@@ -76,9 +76,9 @@ impl FlowSink for Driven {
         Box::pin(ready(Ok(())))
     }
 
-    fn write(&self, _: Permit<'_>, _: u64, _: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, _: Permit<'_>, _: u64, _: Batch) -> PendingWrite {
         let detail = "this sink reads the flow's source itself, and does not accept batches";
-        Box::pin(ready(Written::Failed(Reason::new(Code::SinkRefuses, detail))))
+        PendingWrite::done(Written::Failed(Reason::new(Code::SinkRefuses, detail)))
     }
 
     fn driver(&self) -> Option<Arc<dyn FlowDriver>> {

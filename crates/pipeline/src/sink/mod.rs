@@ -6,6 +6,7 @@ pub mod driver;
 pub mod label;
 pub mod ledger;
 mod pacing;
+mod pending_write;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -25,7 +26,10 @@ use tenure_flow_rules::{
     scope::scope_of,
 };
 
-pub use self::pacing::{BatchAdvice, Pacing};
+pub use self::{
+    pacing::{BatchAdvice, Pacing},
+    pending_write::PendingWrite,
+};
 use crate::gauge::SinkStatus;
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
@@ -155,7 +159,7 @@ pub trait FlowSink: SinkStatus {
     ///
     /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
     /// write is not committed later, raise the fence with a claim.
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> PendingWrite;
 
     /// Starts to load the state that a write needs into the processor's caches.
     fn prefetch(&self) {}

@@ -8,7 +8,7 @@ use tenure_document::{
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger};
+use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, PendingWrite, archive::Archive, ledger::Ledger};
 use tokio::sync::oneshot;
 
 use super::{
@@ -39,9 +39,9 @@ impl FlowTable for Collection {
         Box::pin(receiver.unwrap_or_else(gone))
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> PendingWrite {
         let load = load.with(|index, cells, batch| Documents::of(&batch.rows, cells, Arc::clone(&self.shapes[index])));
-        self.hub.group.write(permit, seq, load.target(), load).await
+        self.hub.group.write(permit, seq, load.target(), load)
     }
 
     fn ledger(&self) -> &Ledger {

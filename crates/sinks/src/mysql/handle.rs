@@ -12,11 +12,12 @@ use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
+    moment::Moment,
 };
 use tenure_flow_rules::grant::{Grant, Permit, Validity};
 use tenure_pipeline::{
     committer::RETRY_TIMEOUT,
-    sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger},
+    sink::{ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger},
 };
 use tokio::sync::oneshot;
 
@@ -50,6 +51,42 @@ impl MySqlTable {
         drop(self.hub.claims.send(Claim { grant: grant.clone(), tables, about, ledger, reply, progress }));
         let gone = || Reason::new(Code::SinkUnreachable, "mysql: the sink's background task has exited");
         receiver.unwrap_or_else(move |_| Err(ClaimError::Failed(gone())))
+    }
+
+    pub(super) fn is_past(&self, deadline: Moment) -> bool {
+        self.hub.pool.world.now() >= deadline
+    }
+
+    fn submit(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad, deadline: Moment) -> PendingWrite {
+        let load = load.with(|index, _, _| TableLoad {
+            table: self.tables[index].clone(),
+            invalid: AtomicU64::new(0),
+            handle: Arc::downgrade(self),
+            deadline,
+        });
+        self.hub.group.write(permit, seq, load.target(), load)
+    }
+
+    pub(super) fn submit_when_unlocked(
+        self: &Arc<Self>,
+        permit: Permit<'_>,
+        seq: u64,
+        load: NewLoad,
+        deadline: Moment,
+    ) -> PendingWrite {
+        if !self.tables.iter().any(|table| table.shape.is_locked.load(Ordering::Relaxed)) {
+            return self.submit(permit, seq, load, deadline);
+        }
+        let (this, grant, until) = (Arc::clone(self), permit.grant.clone(), permit.until.cloned());
+        PendingWrite::running(async move {
+            let (until, is_late) = (until.as_ref(), || this.is_past(deadline));
+            for table in &this.tables {
+                if let Err(locked) = this.wait_for_table(&table.shape, &load.retries, until, is_late).await {
+                    return load.retries.end(Written::Failed(locked));
+                }
+            }
+            this.submit(Permit { grant: &grant, until }, seq, load, deadline).await
+        })
     }
 
     /// Waits until the table is no longer known to be locked, or until the flow must stop. A write waits here, because
@@ -86,27 +123,8 @@ impl FlowTable for MySqlTable {
         })
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
-        let (MySqlTable { hub, tables, .. }, Permit { grant, until }) = (&**self, permit);
-        let load = load.with(|index, _, _| TableLoad { table: tables[index].clone(), invalid: AtomicU64::new(0) });
-        let (load, deadline) = (Arc::new(load), hub.pool.world.now().after(RETRY_TIMEOUT));
-        let is_late = || hub.pool.world.now() >= deadline;
-        loop {
-            for table in tables {
-                if let Err(locked) = self.wait_for_table(&table.shape, &load.retries, until, is_late).await {
-                    return Written::Failed(locked);
-                }
-            }
-            match hub.group.write(Permit { grant, until }, seq, load.target(), Arc::clone(&load)).await {
-                Written::Failed(why) if why.code == Code::SinkSlow && load.retries.continue_after(&why, is_late()) => {}
-                Written::Committed { rows, rejected } => {
-                    tables.iter().for_each(|table| table.shape.report_creation(&hub.ledger));
-                    let invalid = load.parts[0].own.invalid.load(Ordering::Relaxed).min(rows);
-                    return Written::Committed { rows: rows - invalid, rejected: rejected + invalid };
-                }
-                written => return written,
-            }
-        }
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> PendingWrite {
+        self.submit_when_unlocked(permit, seq, load, self.hub.pool.world.now().after(RETRY_TIMEOUT))
     }
 
     fn ledger(&self) -> &Ledger {

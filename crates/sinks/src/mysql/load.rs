@@ -1,10 +1,18 @@
 //! A batch as it waits for a transaction.
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicU64, Ordering},
+};
 
-use tenure_pipeline::committer::Target;
+use tenure_document::{flow::reason::Code, moment::Moment};
+use tenure_flow_rules::grant::Permit;
+use tenure_pipeline::{
+    committer::{Submission, Target},
+    sink::{PendingWrite, Written},
+};
 
-use super::table::Shape;
+use super::{handle::MySqlTable, table::Shape};
 use crate::{load::OwnLoad, repeat_key::RepeatKey};
 
 /// One flow's batch. The writer encodes it, because the column types are only certain within the transaction.
@@ -26,6 +34,9 @@ pub(super) struct TableLoad {
     /// The number of the batch's rows that the last attempt to commit rejected while encoding them. It is kept in the
     /// batch's first part, because that attempt may get no response.
     pub(super) invalid: AtomicU64,
+    /// The handle that repeats the write while a table is locked, and the usual end of those repeats.
+    pub(super) handle: Weak<MySqlTable>,
+    pub(super) deadline: Moment,
 }
 
 impl OwnLoad for TableLoad {
@@ -35,5 +46,26 @@ impl OwnLoad for TableLoad {
 
     fn columns(&self) -> &[Box<str>] {
         &self.table.shape.columns
+    }
+
+    fn conclude(part: &Submission<Load>, written: Written) -> PendingWrite {
+        let first = &part.load.parts[0].own;
+        match (written, first.handle.upgrade()) {
+            (Written::Failed(why), Some(handle))
+                if why.code == Code::SinkSlow
+                    && part.load.retries.continue_after(&why, handle.is_past(first.deadline)) =>
+            {
+                let permit = Permit { grant: &part.grant(), until: part.until.as_ref() };
+                handle.submit_when_unlocked(permit, part.seq, part.load.repeated(), first.deadline)
+            }
+            (Written::Committed { rows, rejected }, handle) => {
+                if let Some(MySqlTable { hub, tables, .. }) = handle.as_deref() {
+                    tables.iter().for_each(|table| table.shape.report_creation(&hub.ledger));
+                }
+                let invalid = first.invalid.load(Ordering::Relaxed).min(rows);
+                Load::end(part, Written::Committed { rows: rows - invalid, rejected: rejected + invalid })
+            }
+            (written, _) => Load::end(part, written),
+        }
     }
 }

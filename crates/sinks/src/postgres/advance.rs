@@ -11,7 +11,7 @@
 //!   fence row with every flow in the list.
 //! - `IS TRUE` hides the other conditions, so that they cannot be used for a join or for another index.
 
-use std::{fmt::Display, time::Duration};
+use std::time::Duration;
 
 use tenure_pipeline::committer::{Nonce, Submission};
 use tokio_postgres::SimpleQueryMessage;
@@ -55,7 +55,7 @@ pub(super) fn statements<'b>(batches: impl Iterator<Item = &'b Submission<Encode
     let attempt = list.numbers(all().map(|it| it.token.attempt.into()));
     let holder = match shared(all().map(|it| it.holder)) {
         Some(holder) => format!("{}::text", sql::literal(&holder.to_string())),
-        None => list.texts(all().map(|it| Some(it.holder))),
+        None => list.texts(all().map(|it| Some(it.holder.to_string()))),
     };
     let nonce = list.numbers(all().map(|it| it.stored_nonce(nonce).0 as i64));
     let List { arrays, .. } = list;
@@ -96,7 +96,7 @@ struct List {
 
 impl List {
     /// Adds a column, and returns an SQL expression for it.
-    fn texts(&mut self, values: impl Iterator<Item = Option<impl Display>>) -> String {
+    fn texts(&mut self, values: impl Iterator<Item = Option<impl AsRef<str>>>) -> String {
         self.column("text", |sql| array::push(sql, values))
     }
 

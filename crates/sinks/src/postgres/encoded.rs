@@ -1,15 +1,23 @@
 //! One flow's batch, encoded for its tables. Encoding happens in the flow's own task; the writers only copy
 //! bytes.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::{Arc, Weak},
+};
 
 use bytes::Bytes;
-use tenure_codec::record::{Batch, Cell, Row, Rows, routing::TableCells};
+use smallvec::SmallVec;
+use tenure_codec::record::{Batch, Cell, OpenRows, Row, RowBytes, Rows, routing::TableCells};
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::committer::{RejectedRow, Target};
+use tenure_pipeline::{
+    committer::{BatchPart, RejectedRow, Submission, Target},
+    sink::{PendingWrite, Written},
+};
 
 use super::{
     encode,
+    handle::PostgresTable,
     table::{Layout, LoadMethod},
     text,
 };
@@ -35,6 +43,9 @@ pub(super) struct EncodedRows {
     is_packed: bool,
     /// Whether the batch could have waited for the interval that limits the load of the fences.
     obeys_interval: bool,
+    /// The handle that repeats the write after a change of the table, and the number of repeats so far.
+    pub(super) handle: Weak<PostgresTable>,
+    pub(super) repeats: u8,
 }
 
 /// Rows encoded for one table layout.
@@ -42,14 +53,14 @@ pub(super) struct EncodedRows {
 struct Encoding {
     layout: Arc<Layout>,
     cells: TableCells,
-    bytes: Vec<u8>,
+    bytes: RowBytes,
     /// The offset in `bytes` at which each row ends. A row whose values do not fit the table's columns, or that is for
     /// other tables, takes up no bytes.
-    ends: Vec<usize>,
+    ends: SmallVec<usize, 2>,
     /// The rows whose values do not fit the table's columns.
     invalid_rows: Vec<RejectedRow>,
     /// A notice for the user about the batch's first ambiguous date, in which the day and the month could be confused.
-    notice: Option<Reason>,
+    notice: Option<Box<Reason>>,
 }
 
 /// Encodes the rows of a batch that were not encoded yet, for a flow without routes.
@@ -68,6 +79,7 @@ impl EncodedRows {
         layout: Arc<Layout>,
         is_packed: bool,
         has_linger: bool,
+        (handle, repeats): (Weak<PostgresTable>, u8),
     ) -> EncodedRows {
         let begun = batch.ahead.0.take().and_then(|begun| begun.downcast::<Encoding>().ok());
         let begun = begun.filter(|encoding| {
@@ -77,7 +89,7 @@ impl EncodedRows {
         let mut encoding = begun.map_or_else(|| Encoding::new(layout, cells), |encoding| *encoding);
         encoding.encode_new_rows(&mut batch.rows);
         // A batch that has lingered is not marked with `may_wait`.
-        EncodedRows { encoding, is_packed, obeys_interval: batch.may_wait || has_linger }
+        EncodedRows { encoding, is_packed, obeys_interval: batch.may_wait || has_linger, handle, repeats }
     }
 
     /// Marks the rows that fail [`RepeatKey::check_row`] as invalid.
@@ -101,7 +113,7 @@ impl EncodedRows {
 
     /// Returns a notice for the user about the batch's values, if there is one.
     pub(super) fn notice(&self) -> Option<&Reason> {
-        self.encoding.notice.as_ref()
+        self.encoding.notice.as_deref()
     }
 }
 
@@ -128,33 +140,40 @@ impl<'m> TableRows<'m> {
     pub(super) fn encoded(&self, rows: Range<usize>) -> &'m [u8] {
         let Encoding { bytes, ends, .. } = &self.part.own.encoding;
         let start = rows.start.checked_sub(1).map_or(0, |before| ends[before]);
-        &bytes[start..rows.end.checked_sub(1).map_or(0, |last| ends[last])]
+        &bytes.as_ref()[start..rows.end.checked_sub(1).map_or(0, |last| ends[last])]
     }
 
     /// Like [`TableRows::encoded`], but the result keeps the batch alive instead of borrowing it.
     pub(super) fn shared(&self, rows: Range<usize>) -> Bytes {
-        struct Owner(Arc<Encoded>, usize);
+        struct Owner(BatchPart<Encoded>, usize);
 
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
-                &self.0.parts[self.1].own.encoding.bytes
+                self.0.load.parts[self.1].own.encoding.bytes.as_ref()
             }
         }
 
-        Bytes::from_owner(Owner(Arc::clone(&self.member.submission.load), self.rank)).slice_ref(self.encoded(rows))
+        Bytes::from_owner(Owner(self.member.submission.clone(), self.rank)).slice_ref(self.encoded(rows))
     }
 }
 
 impl Encoding {
     fn new(layout: Arc<Layout>, cells: TableCells) -> Encoding {
-        Encoding { layout, cells, bytes: Vec::new(), ends: Vec::new(), invalid_rows: Vec::new(), notice: None }
+        Encoding {
+            layout,
+            cells,
+            bytes: RowBytes::empty(),
+            ends: SmallVec::new(),
+            invalid_rows: Vec::new(),
+            notice: None,
+        }
     }
 
     /// Encodes the rows that were added since the last call.
     fn encode_new_rows(&mut self, rows: &mut Rows) {
         let Encoding { layout, cells: selected, bytes, ends, invalid_rows, notice } = self;
-        let selected = *selected;
-        if ends.is_empty() && selected.is_all() {
+        let (selected, bytes) = (*selected, bytes.buffer());
+        if ends.is_empty() && selected.is_all() && (bytes.capacity() == 0 || rows.len() > 1) {
             let (max_rows, value_bytes) = rows.capacity();
             bytes.reserve(value_bytes + max_rows * layout.columns.len() * USUAL_CELL_OVERHEAD_BYTES);
             ends.reserve(max_rows);
@@ -199,7 +218,7 @@ impl Encoding {
                 invalid_rows.push(RejectedRow { row, error });
             }
             if notice.is_none() && !matches!(layout.method, LoadMethod::Binary(_)) {
-                *notice = ambiguous_date_notice(layout, given);
+                *notice = ambiguous_date_notice(layout, given).map(Box::new);
             }
             ends.push(bytes.len());
         }
@@ -239,10 +258,22 @@ impl OwnLoad for EncodedRows {
     }
 
     fn weight(&self, batch: &Batch) -> usize {
-        self.encoding.bytes.len() + batch.rejected.iter().map(|it| it.raw.len() + it.context_weight()).sum::<usize>()
+        self.encoding.bytes.size() + batch.rejected.iter().map(|it| it.raw.len() + it.context_weight()).sum::<usize>()
     }
 
     fn invalid_rows(&self) -> &[RejectedRow] {
         &self.encoding.invalid_rows
+    }
+
+    fn share(&mut self, rows: &mut OpenRows) {
+        rows.take_bytes(&mut self.encoding.bytes);
+    }
+
+    fn conclude(part: &Submission<Encoded>, written: Written) -> PendingWrite {
+        let handle = matches!(written, Written::Failed(_)).then(|| part.load.parts[0].own.handle.upgrade());
+        match handle.flatten() {
+            Some(handle) => handle.after_failure(part, written),
+            None => Load::end(part, written),
+        }
     }
 }

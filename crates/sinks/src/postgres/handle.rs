@@ -17,7 +17,10 @@ use tenure_document::{
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger};
+use tenure_pipeline::{
+    committer::Submission,
+    sink::{ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger},
+};
 use tokio::sync::oneshot;
 
 use super::{
@@ -35,7 +38,7 @@ use crate::{
 
 /// Maximum number of times that a batch is retried because its table was altered. A small limit is enough, because a
 /// migration alters a table only once or twice.
-const MAX_SCHEMA_CHANGES: usize = 4;
+const MAX_SCHEMA_CHANGES: u8 = 4;
 
 pub(super) struct PostgresTable {
     hub: Arc<PostgresHub>,
@@ -100,20 +103,55 @@ impl PostgresTable {
         !self.is_packed() || self.hub.shared.packing.is_suspended()
     }
 
-    /// Encodes a batch for the tables' current layouts. Returns `None` if the flow has not claimed its fence.
-    fn encode(&self, load: NewLoad) -> Option<Arc<Encoded>> {
-        let layout = |index: usize| self.layouts.lock().get(index).cloned();
-        layout(0)?;
+    /// Encodes a batch for the tables' current layouts, and submits it. `repeats` is the number of earlier attempts.
+    fn submit(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad, repeats: u8) -> PendingWrite {
+        let layouts = self.layouts.lock().clone();
+        if layouts.is_empty() {
+            return PendingWrite::done(Written::Failed(self.hub.shared.sink_error(
+                "internal error: the flow tried to write a batch before it had claimed its fence; the batch was not \
+                 written",
+            )));
+        }
+        let mut layouts = layouts.into_iter();
         let load = load.with(|index, cells, batch| {
             let Destination { wanted, repeat_key } = &self.tables[index];
-            let layout = layout(index).expect("a claim returns a layout for each table");
-            let rows = EncodedRows::of(batch, cells, layout, self.is_packed(), wanted.has_linger);
+            let layout = layouts.next().expect("a claim returns a layout for each table");
+            let handle = (Arc::downgrade(self), repeats);
+            let rows = EncodedRows::of(batch, cells, layout, self.is_packed(), wanted.has_linger, handle);
             rows.rejecting_null_keys(&batch.rows, repeat_key.as_deref())
         });
         if let Some(notice) = load.parts.iter().find_map(|part| part.own.notice()) {
             self.notice.get_or_init(|| notice.clone());
         }
-        Some(Arc::new(load))
+        self.hub.group.write(permit, seq, load.target(), load)
+    }
+
+    /// Repeats a write if it has failed because a table has changed.
+    pub(super) fn after_failure(self: Arc<Self>, part: &Submission<Encoded>, failure: Written) -> PendingWrite {
+        let (tables, repeats) = (&part.load.parts, part.load.parts[0].own.repeats);
+        for table in tables.iter().filter(|table| !table.own.invalid_rows().is_empty()) {
+            self.hub.shared.layouts.evict(table.own.layout());
+        }
+        if repeats == MAX_SCHEMA_CHANGES || !tables.iter().any(|table| table.own.layout().is_stale()) {
+            return Encoded::end(part, failure);
+        }
+        let (grant, until, seq, load) = (part.grant(), part.until.clone(), part.seq, part.load.repeated());
+        PendingWrite::running(async move {
+            // The table has changed, so claim the fence again to read the table's new layout. The claim uses the same
+            // token, so it does not change the fence.
+            let failure = match self.queue_claim(&grant, true).await {
+                // Retry the batch only if the fence row still has the previous batch's sequence number. Otherwise, this
+                // batch was committed and its response was lost. The flow detects that when it next starts.
+                Ok((claimed, layouts)) if claimed.seq + 1 == seq => {
+                    *self.layouts.lock() = layouts.into_iter().collect();
+                    return self.submit(Permit { grant: &grant, until: until.as_ref() }, seq, load, repeats + 1).await;
+                }
+                Ok(_) => failure,
+                Err(ClaimError::Higher(by)) => Written::Fenced { by },
+                Err(ClaimError::Failed(reason)) => Written::Failed(reason),
+            };
+            load.retries.end(failure)
+        })
     }
 }
 
@@ -135,45 +173,12 @@ impl FlowTable for PostgresTable {
         })
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, mut new: NewLoad) -> Written {
-        if new.batch.position.as_ref().is_some_and(|position| position.0.contains('\0')) {
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> PendingWrite {
+        if load.batch.position.as_ref().is_some_and(|position| position.0.contains('\0')) {
             let detail = "the position contains a NUL character, which PostgreSQL cannot store in text";
-            return Written::Failed(self.hub.shared.sink_error(detail));
+            return PendingWrite::done(Written::Failed(self.hub.shared.sink_error(detail)));
         }
-        let mut changes = 0;
-        loop {
-            let Some(load) = self.encode(new) else {
-                return Written::Failed(self.hub.shared.sink_error(
-                    "internal error: the flow tried to write a batch before it had claimed its fence; the batch was \
-                     not written",
-                ));
-            };
-            let again = Permit { grant: permit.grant, until: permit.until };
-            let written = self.hub.group.write(again, seq, load.target(), Arc::clone(&load)).await;
-            if !matches!(written, Written::Failed(_)) {
-                return written;
-            }
-            for part in load.parts.iter().filter(|part| !part.own.invalid_rows().is_empty()) {
-                self.hub.shared.layouts.evict(part.own.layout());
-            }
-            if changes == MAX_SCHEMA_CHANGES || !load.parts.iter().any(|part| part.own.layout().is_stale()) {
-                return written;
-            }
-            changes += 1;
-            // The table has changed, so claim the fence again to read the table's new layout. The claim uses the same
-            // token, so it does not change the fence.
-            match self.queue_claim(permit.grant, true).await {
-                // Retry the batch only if the fence row still has the previous batch's sequence number. Otherwise, this
-                // batch was committed and its response was lost. The flow detects that when it next starts.
-                Ok((claimed, layouts)) if claimed.seq + 1 == seq => {
-                    *self.layouts.lock() = layouts.into_iter().collect();
-                    new = load.repeated();
-                }
-                Ok(_) => return written,
-                Err(ClaimError::Higher(by)) => return Written::Fenced { by },
-                Err(ClaimError::Failed(reason)) => return Written::Failed(reason),
-            }
-        }
+        self.submit(permit, seq, load, 0)
     }
 
     fn ledger(&self) -> &Ledger {

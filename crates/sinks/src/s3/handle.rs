@@ -19,7 +19,9 @@ use tenure_flow_rules::{
     gap::FenceBefore,
     grant::{Grant, Permit, Validity},
 };
-use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, Written, archive::Archive, ledger::Ledger, position_scope};
+use tenure_pipeline::sink::{
+    ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger, position_scope,
+};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::{
@@ -196,12 +198,16 @@ impl FlowTable for FlowFiles {
         Box::pin(self.claim(grant.clone(), will_write))
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
-        tokio::select! {
-            biased;
-            reason = self.expired(permit.until.cloned()) => Written::Failed(reason),
-            result = self.commit(permit.grant, seq, load) => result.unwrap_or_else(Written::Failed),
-        }
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> PendingWrite {
+        let (this, grant, until, end) = (Arc::clone(self), permit.grant.clone(), permit.until.cloned(), load.ending());
+        PendingWrite::running(async move {
+            let written = tokio::select! {
+                biased;
+                reason = this.expired(until) => Written::Failed(reason),
+                result = this.commit(&grant, seq, load) => result.unwrap_or_else(Written::Failed),
+            };
+            end(&grant.flow, written)
+        })
     }
 
     fn ledger(&self) -> &Ledger {

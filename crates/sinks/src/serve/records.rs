@@ -19,7 +19,7 @@ use tenure_flow_rules::{
 use tenure_pipeline::{
     gauge::{Gauge, PipelinePhase},
     outlets::{Piece, Reader},
-    sink::{ClaimError, Claimed, FlowSink, Written, driver::DrivenFlow},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written, driver::DrivenFlow},
 };
 
 use super::ServeSink;
@@ -83,9 +83,9 @@ impl FlowSink for ReaderSink {
         Box::pin(ready(Ok(())))
     }
 
-    fn write(&self, _: Permit<'_>, _: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, _: Permit<'_>, _: u64, batch: Batch) -> PendingWrite {
         let sink = self.clone();
-        Box::pin(async move {
+        PendingWrite::running(async move {
             // A finite feed is not served beyond a rejected record. Otherwise the reader could resume after that record,
             // and get a response that looks complete.
             let gap = batch.rejected.first().filter(|_| sink.is_finite);

@@ -143,7 +143,7 @@ pub(super) fn advance<P>(
         submission.holder.to_string(),
         submission.seq as i64,
         nonce.0 as i64,
-        position.map(|p| p.0.as_ref()),
+        position.map(|p| p.0.as_str()),
     ])?;
     Ok(changed == 1)
 }

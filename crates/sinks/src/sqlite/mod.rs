@@ -53,7 +53,7 @@ use tenure_pipeline::{
     committer::Target,
     committer_task::{Group, WriterCommand},
     sink::{
-        ClaimError, Claimed, FenceState, FlowSink, Hub, Pacing, Written, archive::Archive, ledger::Ledger,
+        ClaimError, Claimed, FenceState, FlowSink, Hub, Pacing, PendingWrite, archive::Archive, ledger::Ledger,
         position_scope,
     },
     world::World,
@@ -206,9 +206,9 @@ impl FlowTable for SqliteTable {
         }))
     }
 
-    async fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> Written {
+    fn write(self: &Arc<Self>, permit: Permit<'_>, seq: u64, load: NewLoad) -> PendingWrite {
         let load = load.with(|index, _, _| Arc::clone(&self.tables[index]));
-        self.hub.group.write(permit, seq, load.target(), load).await
+        self.hub.group.write(permit, seq, load.target(), load)
     }
 
     fn warnings(&self) -> Vec<Reason> {

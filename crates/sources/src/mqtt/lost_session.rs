@@ -31,7 +31,7 @@ enum RecoveryStep {
 
 impl LostSession {
     pub(super) fn new(loss: BrokerLoss, mut opening: BrokerOpening) -> LostSession {
-        let position = opening.position.take().map(Position);
+        let position = opening.position.take().map(|text| Position(text.into()));
         LostSession { loss, step: RecoveryStep::Detected, reopening: opening.open(), position }
     }
 

@@ -17,7 +17,7 @@ use tenure_pipeline::{
     gauge::{Gauge, PipelinePhase},
     pipeline,
     pipeline::{Parts, memory::MemoryBudget},
-    sink::{ClaimError, Claimed, FlowSink, Written},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written},
     stop::{Stop, StopSignal},
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
@@ -38,7 +38,7 @@ impl FlowSink for Unused {
         panic!("nothing was stopped")
     }
 
-    fn write(&self, _: Permit<'_>, _: u64, _: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, _: Permit<'_>, _: u64, _: Batch) -> PendingWrite {
         panic!("nothing was sent")
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod conflicts;
 pub(crate) mod fence;
 pub(crate) mod latest;
 pub(crate) mod lost_tables;
+pub(crate) mod sharing;
 pub(crate) mod sinks;
 pub(crate) mod tables;
 pub(crate) mod usage;

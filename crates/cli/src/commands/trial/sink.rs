@@ -6,7 +6,7 @@ use std::{future::ready, sync::Arc};
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Position, text::readable};
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written};
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written};
 use tenure_sinks::built;
 
 use super::recorder::Recorder;
@@ -26,13 +26,13 @@ impl FlowSink for RecordingSink {
         Box::pin(ready(Ok(())))
     }
 
-    fn write(&self, _: Permit<'_>, _: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, _: Permit<'_>, _: u64, batch: Batch) -> PendingWrite {
         if let Some(position) = batch.position.as_ref().filter(|position| !position.0.is_empty()) {
             self.recorder.first_position.get_or_init(|| position.clone());
         }
         let rows = record_batch(&self.recorder, &batch);
         let rejected = (batch.rejected.len() + batch.rows.len()) as u64 - rows;
-        Box::pin(ready(Written::Committed { rows, rejected }))
+        PendingWrite::running(ready(Written::Committed { rows, rejected }))
     }
 }
 

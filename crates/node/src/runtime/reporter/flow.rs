@@ -347,7 +347,7 @@ impl Tracked {
             // Measure up to the arrival of the last record instead of up to now. Otherwise, one duplicate followed by
             // silence would look like a long stream of duplicates.
             repeating: gauge.repeating.elapsed(last),
-            went_back: gauge.went_back.load(Ordering::Relaxed).then(|| gauge.position().unwrap_or_default().0),
+            went_back: gauge.went_back.load(Ordering::Relaxed).then(|| gauge.position().unwrap_or_default().0.into()),
             unended: gauge.incomplete_record.elapsed(now),
             symptom: gauge.symptom(now),
             is_polled: document.source.capabilities().reads_bodies,

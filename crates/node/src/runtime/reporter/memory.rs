@@ -103,7 +103,7 @@ pub(super) fn run_facts(gauge: &Gauge) -> RunFacts {
     let is_past_claim = gauge.phase() != PipelinePhase::Claiming;
     let position = gauge.position().map(|position| position.0);
     let has_claimed = is_past_claim || position.is_some();
-    RunFacts { last_record: last_record(gauge), has_claimed, position, is_final: false }
+    RunFacts { last_record: last_record(gauge), has_claimed, position: position.map(Box::from), is_final: false }
 }
 
 fn ledger_facts(recalled: Recalled) -> LedgerFacts {

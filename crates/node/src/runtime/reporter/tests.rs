@@ -19,7 +19,7 @@ use tenure_flow_rules::{
 };
 use tenure_pipeline::{
     gauge::{PipelinePhase, Recalled},
-    sink::{ClaimError, Claimed, FlowSink, Written},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite},
 };
 
 use super::*;
@@ -104,7 +104,7 @@ impl FlowSink for Sink {
         unreachable!()
     }
 
-    fn write(&self, _: Permit<'_>, _: u64, _: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, _: Permit<'_>, _: u64, _: Batch) -> PendingWrite {
         unreachable!()
     }
 

@@ -225,7 +225,7 @@ impl Writer {
             Ok(BrokerEntry::Continued(metadata)) => {
                 self.intake.decoder.arrive(Arrival { unix_micros: arrived, metadata: Some(&metadata) });
             }
-            Ok(BrokerEntry::Position(text)) => self.set_position(Position(text), false, parts),
+            Ok(BrokerEntry::Position(text)) => self.set_position(Position(text.into()), false, parts),
             Ok(BrokerEntry::Lost(detail)) => {
                 let loss = BrokerLoss { detail, count: None, position_before: None, position_after: None };
                 self.add_loss(&loss, parts);

@@ -20,10 +20,9 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::{
     decoder::FrameDecoder,
-    prefetch::prefetch,
     record::{Batch, Position, PositionTag, RecordHash},
 };
 use tenure_document::{
@@ -43,7 +42,7 @@ use super::{Parts, memory::FirstWindow, parts::CompactSpan};
 use crate::{
     backfill::BackfillLink,
     sink::{
-        BatchAdvice, Claimed, Written,
+        BatchAdvice, Claimed, PendingWrite, Written,
         commits::{FlowCommits, RunningCommits},
         driver::lease_unconfirmed,
     },
@@ -112,8 +111,9 @@ pub(super) struct Writer {
     last_record: Option<RecordHash>,
     /// Present if the sink can lose commits.
     commits: Option<RunningCommits>,
-    /// The box keeps an idle flow small.
-    in_flight: Option<Box<WriteInFlight>>,
+    in_flight: Option<PendingWrite>,
+    /// The position that the write in flight will store, if any.
+    submitted_position: Option<Position>,
     /// When the most recent write started.
     since: Moment,
     schedule: Schedule,
@@ -127,12 +127,6 @@ pub(super) struct Writer {
     /// Present if the flow has `backfill`.
     backfill: Option<Box<BackfillLink>>,
     skip_timer: Option<Box<SkipTimer>>,
-}
-
-struct WriteInFlight {
-    result: BoxFuture<'static, Written>,
-    /// The position that the write will store, if any.
-    position: Option<Position>,
 }
 
 impl Writer {
@@ -166,6 +160,7 @@ impl Writer {
             last_record,
             commits,
             in_flight: None,
+            submitted_position: None,
             since: parts.world.now(),
             schedule,
             started_at: started.at,
@@ -186,8 +181,6 @@ impl Writer {
     pub(super) fn prefetch(&self) {
         self.intake.decoder.prefetch();
         self.commits.iter().for_each(RunningCommits::prefetch);
-        self.in_flight.as_deref().into_iter().for_each(prefetch);
-        self.stored.position.iter().for_each(|position| prefetch(&*position.0));
     }
 
     pub(super) fn prefetch_for_record(&self) {
@@ -242,7 +235,7 @@ impl Writer {
 
     /// Returns the position after the entries that the writer has received.
     pub(super) fn read_position(&self) -> Option<Position> {
-        let in_flight = || self.in_flight.as_ref()?.position.clone();
+        let in_flight = || self.in_flight.as_ref().and_then(|_| self.submitted_position.clone());
         self.intake.pending.position.clone().or_else(in_flight).or_else(|| self.stored.position.clone())
     }
 
@@ -272,13 +265,13 @@ impl Writer {
         }
         (batch.tag, batch.is_during_replay) = (self.tag_for(&batch), self.replay.is_some());
         self.backfill.iter_mut().filter(|_| !batch.is_beside_feed()).for_each(|link| link.note_submitted());
-        let position = batch.position.clone();
+        self.submitted_position.clone_from(&batch.position);
         self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &mut batch, self.since));
-        let result = match before {
+        self.in_flight = Some(match before {
             None => parts.sink.write(permit, self.seq + 1, batch),
             Some(before) => {
                 let (parts, seq) = (parts.clone(), self.seq + 1);
-                Box::pin(async move {
+                PendingWrite::running(async move {
                     before.await;
                     match parts.grant.permit(parts.world.now()) {
                         Some(permit) => parts.sink.write(permit, seq, batch).await,
@@ -289,8 +282,7 @@ impl Writer {
                     }
                 })
             }
-        };
-        self.in_flight = Some(Box::new(WriteInFlight { result, position }));
+        });
         Ok(())
     }
 
@@ -317,9 +309,10 @@ impl Writer {
             self.intake.has_discarded = true;
             return Err(Exit::Fenced { by: parts.grant.token });
         }
-        let polled = self.in_flight.as_mut().map(|write| write.result.as_mut().poll(cx));
+        let polled = self.in_flight.as_mut().map(|write| write.poll_unpin(cx));
         let Some(Poll::Ready(written)) = polled else { return Ok(false) };
-        let position = self.in_flight.take().and_then(|write| write.position);
+        self.in_flight = None;
+        let position = self.submitted_position.take();
         parts.gauge.writing.clear();
         self.intake.has_discarded |= !matches!(written, Written::Committed { .. });
         match written {

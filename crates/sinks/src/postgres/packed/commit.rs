@@ -109,7 +109,7 @@ fn message<'b>(
         );
         let mut holders: Vec<_> = joining().map(|batch| Some(batch.holder)).collect();
         holders.dedup();
-        array::push(&mut sql, holders.into_iter());
+        array::push(&mut sql, holders.into_iter().map(|holder| holder.map(|it| it.to_string())));
         sql += "::text[]); ";
     }
     sql += &advance::statements(ordinary.iter().copied(), nonce);

@@ -14,7 +14,7 @@ use tenure_document::{
     token::{Holder, Token},
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, Written};
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, PendingWrite, Written};
 use tokio::sync::oneshot;
 
 /// The events of a test, in order.
@@ -219,7 +219,7 @@ impl FlowSink for ModelSink {
         Box::pin(std::future::ready(model.claim(grant).map(drop)))
     }
 
-    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> PendingWrite {
         let mut model = self.0.lock().unwrap();
         let rows: Vec<String> = batch.rows.iter().map(shown).collect();
         let bad_records =
@@ -232,11 +232,11 @@ impl FlowSink for ModelSink {
         model.may_delay = batch.may_wait;
         let (flow, token) = (permit.grant.flow.clone(), permit.grant.token);
         if !model.held {
-            return Box::pin(std::future::ready(model.write(&flow, token, seq, batch)));
+            return PendingWrite::done(model.write(&flow, token, seq, batch));
         }
         let (reply, outcome) = oneshot::channel();
         model.waiting.push_back(Waiting { flow, token, seq, batch, reply });
-        Box::pin(async move { outcome.await.expect("the model sends a result") })
+        PendingWrite::running(async move { outcome.await.expect("the model sends a result") })
     }
 
     fn begin_stop(&self) -> bool {

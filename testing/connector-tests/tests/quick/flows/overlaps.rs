@@ -33,7 +33,7 @@ use tenure_pipeline::{
     gauge::Gauge,
     pipeline::{LiveFeeds, WarmUp},
     sink::{
-        ClaimError, Claimed, FenceStates, FlowSink, SinkOpener, Written,
+        ClaimError, Claimed, FenceStates, FlowSink, PendingWrite, SinkOpener,
         ledger::{GapTable, Ledger, LedgerError},
     },
     stop::{Stop, StopSignal},
@@ -152,7 +152,7 @@ impl FlowSink for Database {
         self.model.fence(grant)
     }
 
-    fn write(&self, permit: Permit<'_>, seq: u64, mut batch: Batch) -> BoxFuture<'static, Written> {
+    fn write(&self, permit: Permit<'_>, seq: u64, mut batch: Batch) -> PendingWrite {
         if self.spec.sink.skips_conflicts() {
             let stored = self.model.rows();
             batch.rows.retain(|row| stored.iter().all(|id| row.cell(0) != Cell::Number(id)));

@@ -33,6 +33,7 @@ use crate::support::{
 };
 
 crate::fence_contract!(super::File::new());
+crate::sharing_contract!(super::File::new());
 crate::archive_contract!(super::File::new());
 crate::usage_contract!(super::File::new());
 crate::lost_tables_contract!(super::File::new());

@@ -37,6 +37,7 @@ struct Mongo {
 }
 
 crate::fence_contract!(super::Mongo::on(&super::SERVER));
+crate::sharing_contract!(super::Mongo::on(&super::SERVER));
 crate::archive_contract!(super::Mongo::on(&super::SERVER));
 crate::lost_tables_contract!(super::Mongo::on(&super::SERVER));
 crate::value_contract!(super::Mongo::on(&super::SERVER));

@@ -58,6 +58,7 @@ mod on_mysql {
     use super::{MYSQL, Schema};
 
     crate::fence_contract!(super::Schema::on(&super::MYSQL));
+    crate::sharing_contract!(super::Schema::on(&super::MYSQL));
     crate::archive_contract!(super::Schema::on(&super::MYSQL));
     crate::usage_contract!(super::Schema::on(&super::MYSQL));
     crate::lost_tables_contract!(super::Schema::on(&super::MYSQL));

@@ -22,6 +22,7 @@ use crate::support::{
 };
 
 crate::tables_contract!(super::Db::new().packed(), server);
+crate::sharing_contract!(super::Db::new().packed());
 crate::fence_contract!(super::Db::new().packed();
     rows_and_position_land_together_and_the_next_claim_reads_them
     a_stale_token_and_a_stale_sequence_write_nothing

@@ -19,6 +19,7 @@ use crate::support::{
 };
 
 crate::fence_contract!(super::Db::new());
+crate::sharing_contract!(super::Db::new());
 crate::value_contract!(super::Db::new());
 crate::fault_contract!(super::Db::new(), locks);
 crate::tables_contract!(super::Db::new(), sql, server);

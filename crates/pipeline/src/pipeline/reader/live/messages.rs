@@ -24,7 +24,7 @@ impl LiveReader {
         let Some(source) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
         let (arrived, bytes_before) = (self.world.unix_micros().max(1), self.bytes);
         if let Some(current) = source.position().filter(|current| position.as_deref() != Some(current)) {
-            push(new, &BrokerEntry::Position(position.insert(Box::new(current)).0.clone()), arrived);
+            push(new, &BrokerEntry::Position(position.insert(Box::new(current)).0.as_str().into()), arrived);
         }
         for _ in 0..MAX_MESSAGES_PER_STEP {
             let message = match ready!(source.poll_message(cx)) {
