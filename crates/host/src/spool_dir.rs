@@ -1,6 +1,7 @@
 //! The spool's directory on a real disk.
 
 use std::{
+    collections::VecDeque,
     fs::{self, File, OpenOptions},
     io::{self, ErrorKind, Read as _, Seek as _, SeekFrom},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
@@ -14,7 +15,10 @@ use rustix::fs::{Access, FlockOperation, access, flock};
 use tenure_pipeline::spool::{SegmentId, SpoolDisk, SpoolRange};
 use tenure_store_embedded::create_dirs;
 use tenure_system::disk::spare_bytes;
-use tokio::{runtime::Handle, sync::Semaphore};
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, oneshot},
+};
 
 /// Maximum number of threads that read at a time.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -24,7 +28,6 @@ const LOCK_FILE: &str = "spool.lock";
 pub struct SpoolDir {
     files: Arc<SpoolFiles>,
     runtime: Handle,
-    reads: Arc<Semaphore>,
     /// Has one permit, so that a write whose caller has timed out cannot overtake a later one.
     writes: Arc<Semaphore>,
 }
@@ -33,15 +36,28 @@ struct SpoolFiles {
     dir: PathBuf,
     data_dir: PathBuf,
     lock: Mutex<Option<File>>,
+    reads: Mutex<ReadQueue>,
+}
+
+/// The reads that no thread has started. A thread takes the next one by itself. If a read had to be polled to start, a
+/// node that is short of CPU would finish only [`MAX_CONCURRENT_READS`] of them in each round through all its flows.
+#[derive(Default)]
+struct ReadQueue {
+    waiting: VecDeque<QueuedRead>,
+    threads: usize,
+}
+
+struct QueuedRead {
+    ranges: Vec<SpoolRange>,
+    reply: oneshot::Sender<io::Result<Vec<Vec<u8>>>>,
 }
 
 impl SpoolDir {
     /// Uses `dir` for the node whose data directory is `data_dir`. All I/O runs on the blocking threads of `runtime`.
     pub fn new(dir: PathBuf, data_dir: PathBuf, runtime: Handle) -> SpoolDir {
         SpoolDir {
-            files: Arc::new(SpoolFiles { dir, data_dir, lock: Mutex::default() }),
+            files: Arc::new(SpoolFiles { dir, data_dir, lock: Mutex::default(), reads: Mutex::default() }),
             runtime,
-            reads: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
             writes: Arc::new(Semaphore::new(1)),
         }
     }
@@ -50,19 +66,17 @@ impl SpoolDir {
     pub async fn close(&self) {
         let _last = self.writes.acquire().await;
         self.writes.close();
-        self.reads.close();
         *self.files.lock.lock() = None;
     }
 
     fn run<T: Send + 'static>(
         &self,
-        threads: &Arc<Semaphore>,
         action: &'static str,
         work: impl FnOnce(&SpoolFiles) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'static, io::Result<T>> {
-        let (files, runtime, threads) = (Arc::clone(&self.files), self.runtime.clone(), Arc::clone(threads));
+        let (files, runtime, writes) = (Arc::clone(&self.files), self.runtime.clone(), Arc::clone(&self.writes));
         Box::pin(async move {
-            let permit = threads.acquire_owned().await.map_err(|_| io::Error::other("the node has stopped"))?;
+            let permit = writes.acquire_owned().await.map_err(|_| stopped())?;
             let done = runtime.spawn_blocking(move || {
                 let _permit = permit;
                 work(&files).map_err(|error| explain(action, &files.dir, &error))
@@ -74,23 +88,32 @@ impl SpoolDir {
 
 impl SpoolDisk for SpoolDir {
     fn list(&self) -> BoxFuture<'static, io::Result<Vec<(SegmentId, u64)>>> {
-        self.run(&self.writes, "open", SpoolFiles::list)
+        self.run("open", SpoolFiles::list)
     }
 
     fn read(&self, ranges: Vec<SpoolRange>) -> BoxFuture<'static, io::Result<Vec<Vec<u8>>>> {
-        self.run(&self.reads, "read from", |files| ranges.into_iter().map(|range| files.read(range)).collect())
+        let ((reply, result), mut reads) = (oneshot::channel(), self.files.reads.lock());
+        if !self.writes.is_closed() {
+            reads.waiting.push_back(QueuedRead { ranges, reply });
+            if reads.threads < MAX_CONCURRENT_READS {
+                reads.threads += 1;
+                let files = Arc::clone(&self.files);
+                self.runtime.spawn_blocking(move || files.serve_reads());
+            }
+        }
+        Box::pin(async { result.await.map_err(|_| stopped())? })
     }
 
     fn append(&self, segment: SegmentId, at: u32, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {
-        self.run(&self.writes, "write to", move |files| files.append(segment, at.into(), &bytes))
+        self.run("write to", move |files| files.append(segment, at.into(), &bytes))
     }
 
     fn remove(&self, segment: SegmentId) -> BoxFuture<'static, io::Result<()>> {
-        self.run(&self.writes, "remove a file from", move |files| files.remove(segment))
+        self.run("remove a file from", move |files| files.remove(segment))
     }
 
     fn available(&self) -> BoxFuture<'static, io::Result<u64>> {
-        self.run(&self.writes, "write to", SpoolFiles::available)
+        self.run("write to", SpoolFiles::available)
     }
 }
 
@@ -127,15 +150,37 @@ impl SpoolFiles {
         Ok(segments)
     }
 
-    fn read(&self, range: SpoolRange) -> io::Result<Vec<u8>> {
-        let mut file = match File::open(self.dir.join(file_name(range.segment))) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            opened => opened?,
-        };
-        let mut bytes = Vec::with_capacity(range.length as usize);
-        file.seek(SeekFrom::Start(range.at.into()))?;
-        file.take(range.length.into()).read_to_end(&mut bytes)?;
-        Ok(bytes)
+    fn serve_reads(&self) {
+        while let Some(QueuedRead { ranges, reply }) = self.next_read() {
+            if !reply.is_closed() {
+                drop(reply.send(self.read(&ranges).map_err(|error| explain("read from", &self.dir, &error))));
+            }
+        }
+    }
+
+    /// Returns `None` if the calling thread must end.
+    fn next_read(&self) -> Option<QueuedRead> {
+        let mut reads = self.reads.lock();
+        reads.threads -= usize::from(reads.waiting.is_empty());
+        reads.waiting.pop_front()
+    }
+
+    fn read(&self, ranges: &[SpoolRange]) -> io::Result<Vec<Vec<u8>>> {
+        let mut records = Vec::with_capacity(ranges.len());
+        for ranges in ranges.chunk_by(|a, b| a.segment == b.segment) {
+            let file = match File::open(self.dir.join(file_name(ranges[0].segment))) {
+                Err(error) if error.kind() == ErrorKind::NotFound => None,
+                opened => Some(opened?),
+            };
+            for range in ranges {
+                let bytes = records.push_mut(Vec::with_capacity(range.length as usize));
+                if let Some(mut file) = file.as_ref() {
+                    file.seek(SeekFrom::Start(range.at.into()))?;
+                    file.take(range.length.into()).read_to_end(bytes)?;
+                }
+            }
+        }
+        Ok(records)
     }
 
     fn append(&self, segment: SegmentId, at: u64, bytes: &[u8]) -> io::Result<()> {
@@ -172,6 +217,10 @@ impl SpoolFiles {
             synced => synced,
         }
     }
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the node has stopped")
 }
 
 fn file_name(segment: SegmentId) -> String {
@@ -230,6 +279,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn reads_finish_while_their_flows_wait_for_their_turn() {
+        let (data, segment) = (tempfile::tempdir().unwrap(), SegmentId(1));
+        let disk = spool(data.path());
+        disk.append(segment, 0, Vec::from_iter(0..100)).await.unwrap();
+        let mut reads = Vec::from_iter((0..100).map(|at| disk.read(vec![SpoolRange { segment, at, length: 1 }])));
+        // Each read is polled once, and only the last one is polled again.
+        let first = Vec::from_iter(reads[..99].iter_mut().map(futures_util::FutureExt::now_or_never));
+        let last = tokio::time::timeout(std::time::Duration::from_secs(30), reads.pop().unwrap()).await;
+        assert_eq!(last.unwrap().unwrap(), [[99]]);
+        for (at, (first, read)) in first.into_iter().zip(reads).enumerate() {
+            let bytes = if let Some(bytes) = first { bytes } else { read.await };
+            assert_eq!(bytes.unwrap(), [[at as u8]]);
+        }
+    }
+
+    #[tokio::test]
     async fn only_one_node_uses_a_directory_at_a_time() {
         let data = tempfile::tempdir().unwrap();
         let (first, second) = (spool(data.path()), spool(data.path()));
@@ -237,6 +302,7 @@ mod tests {
         assert_eq!(second.list().await.unwrap_err().kind(), ErrorKind::ResourceBusy);
         first.close().await;
         first.available().await.unwrap_err();
+        first.read(Vec::new()).await.unwrap_err();
         second.list().await.unwrap();
     }
 
