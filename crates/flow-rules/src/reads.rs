@@ -72,14 +72,13 @@ pub fn pauses_reads(records: usize, is_full: bool, read_bytes: u32) -> bool {
 /// Returns whether the flow's data may wait in its socket.
 ///
 /// A column with the time of arrival would be wrong, and two connections are compared by those times. An upstream may
-/// wait for a reply before it sends more, and a late pong would count as missing. The rows for any other sink than a
-/// database, or for a sink with `linger: 0s`, are expected at once.
+/// wait for a reply before it sends more. The rows for any other sink than a database, or for a sink with `linger: 0s`,
+/// are expected at once.
 pub fn may_delay_reads(flow: &Document) -> bool {
     let is_arrival = |column: &Column| matches!(column, Column::Meta(_));
     matches!(flow.source.given().next(), Some(SourceKind::Tcp(_) | SourceKind::WebSocket(_)))
         && flow.continuity.is_none()
         && flow.source.control_messages().answers.iter().all(|rule| rule.send.is_none())
-        && flow.source.control_messages().keepalive.is_none_or(|keepalive| keepalive.timeout.is_none())
         && flow.sink.database().is_some()
         && flow.sink.linger() != Some(Duration::ZERO)
         && !flow.sink.columns().any(|it| is_arrival(it.column))
@@ -121,6 +120,12 @@ mod tests {
         assert!(!read(10_000, MAX_SLOW_BYTES + 1));
         assert!((101..200).all(|tenth| !read(tenth * 100, MAX_SLOW_BYTES / 9)));
         assert!(read(23_000, 1));
+    }
+
+    #[test]
+    fn a_feed_with_a_keepalive_timeout_is_read_with_the_others() {
+        let source = json!({"websocket": {"url": "wss://feed", "keepalive": {"every": "5s", "timeout": "1s"}}});
+        assert!(may_delay_source(source, json!({"sqlite": {"path": "x", "table": "t"}})));
     }
 
     #[test]

@@ -353,7 +353,7 @@ impl<L: DuplexSource> Conversation<L> {
             self.poll_answering(cx, take, on_answered)
         };
         match &mut self.keepalive_timer {
-            Some(timer) => timer.check(cx, read),
+            Some(timer) => timer.check(cx, read, || self.line.has_delayed_data()),
             None => read,
         }
     }

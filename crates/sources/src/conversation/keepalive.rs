@@ -39,15 +39,37 @@ impl KeepaliveTimer {
     }
 
     /// Returns the result of a read, or an error if the response is overdue. A response that waits in the socket
-    /// therefore counts, however late the flow reads it.
-    pub(super) fn check(&mut self, cx: &mut Context<'_>, read: Poll<Result<(), Reason>>) -> Poll<Result<(), Reason>> {
+    /// counts, however late the flow reads it. `has_delayed_data` finds one that the read has not been told about.
+    pub(super) fn check(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: Poll<Result<(), Reason>>,
+        has_delayed_data: impl FnOnce() -> bool,
+    ) -> Poll<Result<(), Reason>> {
         self.deadline.take_if(|_| read.is_ready());
-        match self.deadline.as_mut().zip(self.timeout) {
-            Some((deadline, timeout)) => deadline.as_mut().poll(cx).map(|()| {
-                let detail = format!("the upstream sent nothing for {timeout} after a keepalive; reconnecting");
-                Err(Reason::new(Code::SourceFailed, detail))
-            }),
-            None => read,
+        let Some((deadline, timeout)) = self.deadline.as_mut().zip(self.timeout) else { return read };
+        if deadline.as_mut().poll(cx).is_pending() || has_delayed_data() {
+            return Poll::Pending;
         }
+        let detail = format!("the upstream sent nothing for {timeout} after a keepalive; reconnecting");
+        Poll::Ready(Err(Reason::new(Code::SourceFailed, detail)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_that_waits_for_the_next_round_of_reads_is_not_overdue() {
+        let (cx, second) = (&mut Context::from_waker(Waker::noop()), Duration::from_secs(1));
+        let mut timer = KeepaliveTimer::start(Keepalive { every: Span(second), send: None, timeout: Some(Span(second)) });
+        sleep(second * 2).await;
+        assert!(timer.is_due(cx));
+        sleep(second * 2).await;
+        assert!(timer.check(cx, Poll::Pending, || true).is_pending());
+        assert!(matches!(timer.check(cx, Poll::Pending, || false), Poll::Ready(Err(_))));
     }
 }
