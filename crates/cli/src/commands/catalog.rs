@@ -337,6 +337,9 @@ impl Applied {
         }
         if let Some(why) = self.error() {
             error(&format!("{name}: the read failed, so no flows were changed: {}", show::printable(why)));
+            if self.status.as_ref().is_some_and(|it| it.bad_rows > 0) {
+                note(&format!("`tenure catalog show {name}` says why the rows are bad"));
+            }
         }
         Ok(())
     }

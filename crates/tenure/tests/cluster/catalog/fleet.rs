@@ -120,7 +120,9 @@ async fn rows_break_go_and_come_back(bed: &mut Bed, all: usize) {
 
 async fn a_wrong_port(bed: &mut Bed, catalog: &Value, all: usize) {
     let mut wrong = catalog.clone();
-    wrong["flow"]["source"]["tcp"]["address"] = json!(format!("${{host}}:{}", free_port()));
+    let port = free_port();
+    wrong["flow"]["source"]["tcp"]["address"] = json!(format!("${{host}}:{port}"));
+    says(bed, &format!("catalog approve customers --host 127.0.0.1:{port}"), 0, "");
     apply(bed, &wrong, "customers updated").await;
     let failure = "4 flows are not running";
     shows(bed, json!({ "running": all - 4, "held_changes": all - 4, "wave_failure": failure })).await;
