@@ -251,7 +251,8 @@ impl Api {
         finish(response).await
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
+    /// Returns the JSON at a path.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
         read(&self.call(Method::GET, path, None).await?)
     }
 

@@ -214,8 +214,8 @@ async fn the_flows_with_rejected_records_are_listed_and_replayed_by_label() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_records_that_are_deleted_beyond_the_limit_are_counted_as_missing() {
     let node = Node::running(&flow(ingest(), json!({}), json!({ "id": "/id" }))).await;
-    for request in 0..3 {
-        let lines = String::from_iter((0..40_000).map(|line| format!("x{request}.{line}\n")));
+    for request in 0..24 {
+        let lines = String::from_iter((0..5_000).map(|line| format!("x{request}.{line}\n")));
         let (status, response) = node.post(format!("{{\"id\":1}}\n{lines}")).await;
         assert!(status < 300, "{status} {response}");
     }

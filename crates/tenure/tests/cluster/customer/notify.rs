@@ -50,6 +50,12 @@ async fn an_outage_of_a_thousand_flows_is_one_message_and_a_new_coordinator_does
     until("another node is the coordinator", TIMEOUT, successor).await;
     let is_old = async || api.flow("f000").await.is_ok_and(|it| it["down_for_ms"].as_u64() > Some(45_000));
     until("the successor has seen the problem for longer than `after`", TIMEOUT, is_old).await;
+    let have_joined = async || {
+        let page: Value = api.get(&format!("/v1/flows?limit={FLOWS}")).await.unwrap_or_default();
+        let flows = page["flows"].as_array().into_iter().flatten();
+        flows.filter(|it| it["down_for_ms"].as_u64() > Some(30_000)).count() == FLOWS
+    };
+    until("the flows that started last have joined the incident", TIMEOUT, have_joined).await;
 
     says(bed, "flow suspend --label customer=acme", 0, "");
     let all = messages(&accepted, 2).await;
