@@ -631,23 +631,21 @@ impl FlowSink for SinkHandle {
         let Shared { number: sink, line, .. } = &*self.hub.shared;
         let (pid, sink, flow, token) = (line.pid, *sink, grant.flow.clone(), grant.token);
         line.history.record(Event::Sent { pid, sink, flow, token, seq });
+        let all = batch.rows.len() as u64;
+        let is_bad = |record: &u64| hub.shared.database.refuses(&grant.flow, *record);
+        let bad_records: Vec<u64> = batch.rows.iter().map(number).filter(is_bad).collect();
+        let (by_pipeline, caller) = (possible_duplicates(&batch).count() as u64, Arc::new(()));
+        if !strict {
+            let since = *lock(&hub.shared.batches);
+            let paced = MAX_COMMIT_INTERVAL.div_duration_f32(MIN_COMMIT_INTERVAL * 4).ceil() as u32;
+            let looks = if batch.may_wait { 3 + paced } else { 3 };
+            Arc::clone(&hub.shared).expect_a_batch(since, looks, Arc::downgrade(&caller));
+        }
+        let skipped = Arc::<Mutex<u64>>::default();
+        let write = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch, Arc::clone(&skipped), commits));
         PendingWrite::running(async move {
-            let until = strict.then_some(&grant.validity);
-            let (all, database) = (batch.rows.len() as u64, &hub.shared.database);
-            let is_bad = |record: &u64| database.refuses(&grant.flow, *record);
-            let bad_records: Vec<u64> = batch.rows.iter().map(number).filter(is_bad).collect();
-            let by_pipeline = possible_duplicates(&batch).count() as u64;
-            let permit = Permit { grant: &grant, until };
-            let caller = Arc::new(());
-            if !strict {
-                let since = *lock(&hub.shared.batches);
-                let paced = MAX_COMMIT_INTERVAL.div_duration_f32(MIN_COMMIT_INTERVAL * 4).ceil() as u32;
-                let looks = if batch.may_wait { 3 + paced } else { 3 };
-                Arc::clone(&hub.shared).expect_a_batch(since, looks, Arc::downgrade(&caller));
-            }
-            let skipped = Arc::<Mutex<u64>>::default();
-            let written =
-                hub.group.write(permit, seq, Target::from(TABLE), Rows(batch, Arc::clone(&skipped), commits)).await;
+            let (_caller, written) = (caller, write.await);
+            let is_bad = |record: &u64| hub.shared.database.refuses(&grant.flow, *record);
             if let Written::Committed { rows, rejected } = written {
                 // The table may have been repaired during the write.
                 let (bad, still_bad) =

@@ -403,7 +403,7 @@ impl FlowStatus {
             && problems.is_empty()
     }
 
-    /// Returns when the node last sent or confirmed this status.
+    /// Returns when the node last sent or confirmed this status. New counters of a steady flow count as neither.
     pub fn accurate_at(&self) -> Moment {
         self.series.accurate_at(self.received_at)
     }

@@ -21,7 +21,7 @@ use tenure_document::{
     moment::{Moment, Rng},
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, task::coop::consume_budget};
 
 use crate::{
     committer::{
@@ -90,6 +90,8 @@ enum TaskState {
     /// therefore reach it together.
     Gathering,
     Woken,
+    /// An urgent batch has arrived since the task was woken.
+    Urged,
     Exited,
 }
 
@@ -186,7 +188,11 @@ impl<P: Payload> Group<P> {
         let wakes = match queue.task {
             TaskState::Idle => true,
             TaskState::Gathering => is_urgent,
-            TaskState::Woken => false,
+            TaskState::Woken if is_urgent => {
+                queue.task = TaskState::Urged;
+                false
+            }
+            TaskState::Woken | TaskState::Urged => false,
             TaskState::Exited => return PendingWrite::done(gone()),
         };
         let ticket = Ticket(queue.next_ticket);
@@ -237,7 +243,7 @@ impl<P: Payload> CommitterTask<P> {
         mut incoming: mpsc::UnboundedReceiver<HandleRequest>,
         mut results: mpsc::UnboundedReceiver<(BatchId, WorkResult)>,
     ) {
-        let (mut stepped, mut requests) = (self.world.now(), Vec::new());
+        let (mut stepped, mut requests, mut has_batches) = (self.world.now(), Vec::new(), false);
         loop {
             let first = tokio::select! {
                 biased;
@@ -246,14 +252,13 @@ impl<P: Payload> CommitterTask<P> {
                     0 => return,
                     _ => Input::Tick,
                 },
+                () = consume_budget(), if has_batches => Input::Tick,
                 () = self.wake(stepped) => Input::Tick,
             };
             requests.extend(std::iter::from_fn(|| incoming.try_recv().ok()));
             stepped = self.world.now();
             self.step(stepped, first, &mut requests);
-            while self.has_batches_to_take() {
-                self.step(stepped, Input::Tick, &mut requests);
-            }
+            has_batches = self.has_batches_to_take();
         }
     }
 
@@ -278,12 +283,16 @@ impl<P: Payload> CommitterTask<P> {
         }
     }
 
-    /// Returns true if batches have arrived during the last step. Otherwise, lets the next ones wake the task.
+    /// Returns true if batches that cannot wait have arrived during the last step. Otherwise, lets the next ones wake the
+    /// task.
     fn has_batches_to_take(&self) -> bool {
         let mut queue = self.queue.state.lock();
-        if queue.batches.is_empty() {
-            queue.task = if self.machine.is_gathering() { TaskState::Gathering } else { TaskState::Idle };
-        }
+        queue.task = match queue.task {
+            TaskState::Urged => TaskState::Woken,
+            _ if self.machine.is_gathering() => TaskState::Gathering,
+            _ if queue.batches.is_empty() => TaskState::Idle,
+            _ => TaskState::Woken,
+        };
         queue.task == TaskState::Woken
     }
 

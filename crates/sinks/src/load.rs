@@ -232,8 +232,11 @@ impl<T: OwnLoad> Load<T> {
 
     /// Returns a copy of the batch that is due at once, without what the database has added.
     pub(crate) fn repeated(&self) -> NewLoad {
+        let mut batch = Batch { may_wait: false, ..self.batch.clone() };
+        // The copy may wait for a long time, and must not keep the rows of other flows.
+        batch.rows.unshare();
         NewLoad {
-            batch: Batch { may_wait: false, ..self.batch.clone() },
+            batch,
             rejected_before: self.rejected_before,
             retries: Arc::clone(&self.retries),
             division: self.division.clone(),

@@ -172,7 +172,7 @@ impl Rows {
     }
 
     /// Gives shared rows buffers of their own again.
-    pub(super) fn unshare(&mut self) {
+    pub fn unshare(&mut self) {
         let Some(shared) = self.shared.take() else { return };
         let (text, cells) = shared.values();
         (self.text, self.cells) = (text.to_owned(), cells.to_vec());

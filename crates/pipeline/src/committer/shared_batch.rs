@@ -12,9 +12,10 @@ use tenure_codec::record::OpenRows;
 use super::{Payload, Submission};
 use crate::sink::Written;
 
-/// Maximum weight of a part that shares its batch. One part that is retried keeps the memory of all the others, so a
-/// larger one gets a batch of its own.
+/// Maximum weight of a part that shares its batch. A larger one gets a batch of its own.
 const MAX_SHARED_PART_BYTES: usize = 2048;
+/// Maximum number of parts in a batch. One part that is retried keeps the memory of all the others.
+const MAX_PARTS: usize = 128;
 
 /// One part for each flow, and the results of those parts.
 #[derive(Debug)]
@@ -41,7 +42,9 @@ pub struct BatchPart<P> {
 /// The batches that the committer has not taken yet.
 pub(crate) struct OpenBatches<P> {
     sealed: Vec<Arc<SharedBatch<P>>>,
-    open: Option<(Arc<SharedBatch<P>>, Vec<Submission<P>>)>,
+    open: Option<Arc<SharedBatch<P>>>,
+    /// The parts of the open batch.
+    parts: Vec<Submission<P>>,
     rows: OpenRows,
     /// The number of parts in the previous batch, which predicts that of the next one.
     previous_parts: usize,
@@ -102,7 +105,7 @@ impl<P> Deref for BatchPart<P> {
 
 impl<P> Default for OpenBatches<P> {
     fn default() -> OpenBatches<P> {
-        OpenBatches { sealed: Vec::new(), open: None, rows: OpenRows::default(), previous_parts: 0 }
+        OpenBatches { sealed: Vec::new(), open: None, parts: Vec::new(), rows: OpenRows::default(), previous_parts: 0 }
     }
 }
 
@@ -118,7 +121,8 @@ impl<P> OpenBatches<P> {
     }
 
     fn seal(&mut self) {
-        let Some((batch, parts)) = self.open.take() else { return };
+        let Some(batch) = self.open.take() else { return };
+        let parts = std::mem::take(&mut self.parts);
         self.rows.seal();
         // The first part after a transaction is taken by itself, and says nothing about the next batch.
         self.previous_parts = if parts.len() > 1 { parts.len() } else { self.previous_parts };
@@ -134,9 +138,11 @@ impl<P: Payload> OpenBatches<P> {
         if is_large {
             self.seal();
         }
-        let (batch, parts) = self.open.get_or_insert_with(|| (SharedBatch::with_capacity(1), Vec::with_capacity(1)));
-        if parts.len() == 1 {
-            let expected = self.previous_parts + self.previous_parts / 8;
+        let (batch, parts) = (self.open.get_or_insert_with(|| SharedBatch::with_capacity(1)), &mut self.parts);
+        if parts.is_empty() {
+            parts.reserve_exact(1);
+        } else if parts.len() == 1 {
+            let expected = (self.previous_parts + self.previous_parts / 8).min(MAX_PARTS - 1);
             parts.reserve(expected);
             batch.replies.lock().reserve(expected);
             self.rows.reserve(expected);
@@ -147,7 +153,7 @@ impl<P: Payload> OpenBatches<P> {
         parts.push(part);
         batch.replies.lock().push(PartReply::Awaited(None));
         let added = (Arc::clone(batch), parts.len() - 1);
-        if is_large {
+        if is_large || parts.len() == MAX_PARTS {
             self.seal();
         }
         added

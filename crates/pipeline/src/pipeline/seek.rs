@@ -1,6 +1,6 @@
 //! Starts a flow from the position that `flow seek` has requested, or that its source has chosen.
 
-use std::sync::atomic::Ordering;
+use std::{pin::pin, sync::atomic::Ordering};
 
 use tenure_codec::record::{Batch, Position};
 use tenure_flow_rules::supervisor::Exit;
@@ -40,8 +40,10 @@ pub(super) async fn store_start(parts: &Parts, claimed: &mut Claimed, position: 
 pub(super) async fn store(parts: &Parts, claimed: &mut Claimed) -> Result<(), Exit> {
     let permit = parts.grant.permit(parts.world.now()).ok_or_else(lease_unconfirmed)?;
     let batch = Batch { position: claimed.position.clone(), ..Batch::default() };
-    match parts.unless_stopped(parts.sink.write(permit, claimed.seq + 1, batch)).await? {
-        Written::Committed { .. } => claimed.seq += 1,
+    let seq = claimed.seq + 1;
+    // The write must not start if the pipeline is stopping already.
+    match parts.unless_stopped(pin!(async { parts.sink.write(permit, seq, batch).await })).await? {
+        Written::Committed { .. } => claimed.seq = seq,
         Written::Fenced { by } => return Err(Exit::Fenced { by }),
         Written::Failed(reason) => return Err(Exit::Failed(reason)),
     }

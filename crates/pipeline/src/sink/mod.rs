@@ -157,8 +157,8 @@ pub trait FlowSink: SinkStatus {
     /// must be one higher than the number from the last claim or commit. If the outcome of the commit is unknown, the
     /// sink automatically repeats the write. The fence prevents the batch from being stored twice.
     ///
-    /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
-    /// write is not committed later, raise the fence with a claim.
+    /// A flow has at most one write in flight. It may start before the future is polled, and may still be committed after
+    /// the future is dropped. To make sure that the write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> PendingWrite;
 
     /// Starts to load the state that a write needs into the processor's caches.

@@ -5,19 +5,19 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 
 use super::Written;
 use crate::committer_task::QueuedPart;
 
 /// The future of [`FlowSink::write`](super::FlowSink::write).
-#[must_use = "dropping a write withdraws it"]
+#[must_use = "dropping a write may withdraw it"]
 pub struct PendingWrite(WriteStage);
 
 enum WriteStage {
     /// The batch is in a committer's queue, and needs no future of its own.
     Queued(QueuedPart),
-    Running(BoxFuture<'static, Written>),
+    Running(BoxFuture<'static, PendingWrite>),
     /// `None` once the result has been returned.
     Done(Option<Written>),
 }
@@ -25,7 +25,12 @@ enum WriteStage {
 impl PendingWrite {
     /// Returns a write that `work` carries out when it is polled.
     pub fn running(work: impl Future<Output = Written> + Send + 'static) -> PendingWrite {
-        PendingWrite(WriteStage::Running(Box::pin(work)))
+        PendingWrite::after(work.map(PendingWrite::done))
+    }
+
+    /// Continues with the write that `preparation` returns. Any number of retries then needs only one future.
+    pub fn after(preparation: impl Future<Output = PendingWrite> + Send + 'static) -> PendingWrite {
+        PendingWrite(WriteStage::Running(Box::pin(preparation)))
     }
 
     /// Returns a write whose result is known.
@@ -45,7 +50,7 @@ impl Future for PendingWrite {
         loop {
             *self = match &mut self.0 {
                 WriteStage::Queued(part) => ready!(part.poll(cx)),
-                WriteStage::Running(work) => return work.as_mut().poll(cx),
+                WriteStage::Running(work) => ready!(work.as_mut().poll(cx)),
                 WriteStage::Done(written) => return Poll::Ready(written.take().expect("a write has one result")),
             };
         }

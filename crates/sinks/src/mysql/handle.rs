@@ -77,16 +77,25 @@ impl MySqlTable {
         if !self.tables.iter().any(|table| table.shape.is_locked.load(Ordering::Relaxed)) {
             return self.submit(permit, seq, load, deadline);
         }
-        let (this, grant, until) = (Arc::clone(self), permit.grant.clone(), permit.until.cloned());
-        PendingWrite::running(async move {
-            let (until, is_late) = (until.as_ref(), || this.is_past(deadline));
-            for table in &this.tables {
-                if let Err(locked) = this.wait_for_table(&table.shape, &load.retries, until, is_late).await {
-                    return load.retries.end(Written::Failed(locked));
-                }
+        let (grant, until) = (permit.grant.clone(), permit.until.cloned());
+        PendingWrite::after(Arc::clone(self).submit_later(grant, until, seq, load, deadline))
+    }
+
+    async fn submit_later(
+        self: Arc<Self>,
+        grant: Grant,
+        until: Option<Validity>,
+        seq: u64,
+        load: NewLoad,
+        deadline: Moment,
+    ) -> PendingWrite {
+        let (until, is_late) = (until.as_ref(), || self.is_past(deadline));
+        for table in &self.tables {
+            if let Err(locked) = self.wait_for_table(&table.shape, &load.retries, until, is_late).await {
+                return PendingWrite::done(load.retries.end(Written::Failed(locked)));
             }
-            this.submit(Permit { grant: &grant, until }, seq, load, deadline).await
-        })
+        }
+        self.submit(Permit { grant: &grant, until }, seq, load, deadline)
     }
 
     /// Waits until the table is no longer known to be locked, or until the flow must stop. A write waits here, because
