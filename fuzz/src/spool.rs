@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use crc32c::crc32c;
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_document::{
     moment::{Moment, Rng},
     token::Holder,
@@ -11,7 +12,6 @@ use tenure_document::{
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
     spool::{SegmentId, memory::InMemorySpool},
-    world::World,
 };
 use tokio::time::{Instant, sleep};
 

@@ -15,13 +15,13 @@ use std::{
 };
 
 use tenure_codec::record::PositionTag;
+use tenure_connector::committer::{Nonce, StoredFence};
 use tenure_document::{
     id::FlowId,
     moment::Rng,
     token::{Holder, Token},
 };
 use tenure_flow_rules::gap::FenceBefore;
-use tenure_pipeline::committer::{Nonce, StoredFence};
 
 use self::{archive::GapRows, packing::PackedTables};
 pub use self::{

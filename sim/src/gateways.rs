@@ -11,6 +11,13 @@ use std::{
 
 use futures_util::future::{BoxFuture, Either, select};
 use serde_json::json;
+use tenure_connector::{
+    gauge::PipelinePhase,
+    sink::{
+        FenceStates, FlowSink, SinkOpener,
+        driver::{Driven, DrivenFlow, FlowDriver},
+    },
+};
 use tenure_control::transfer::{
     TransferApi,
     gateway::Gateway,
@@ -26,13 +33,6 @@ use tenure_flow_rules::supervisor::Exit;
 use tenure_node::{
     backend::{SignalError, TransferBackend},
     runtime::backend::ServerBackend,
-};
-use tenure_pipeline::{
-    gauge::PipelinePhase,
-    sink::{
-        FenceStates, FlowSink, SinkOpener,
-        driver::{Driven, DrivenFlow, FlowDriver},
-    },
 };
 use tokio::sync::oneshot;
 

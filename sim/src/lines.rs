@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_control::{
     failure_detector::{Dialed, FailureReport},
     store_entry::Node,
@@ -22,7 +23,6 @@ use tenure_node::{
     },
     status::NodeReport,
 };
-use tenure_pipeline::world::World;
 use tokio::sync::mpsc;
 
 use crate::{

@@ -15,6 +15,18 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_codec::record::{Batch, Cell, OpenRows, Position, PositionTag, Row};
+use tenure_connector::{
+    committer::{
+        BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,
+        RowRejection, Target, Ticket, Work, WorkResult,
+    },
+    committer_task::{Group, ResultSender, ToWriter, WriterCommand},
+    sink::{
+        ClaimError, Claimed, FenceStates, FlowSink, Pacing, PendingWrite, SinkOpener, Written, archive::Archive,
+        ledger::Ledger,
+    },
+    world::World,
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -28,18 +40,6 @@ use tenure_document::{
 use tenure_flow_rules::{
     grant::{Grant, Permit},
     packing::Packer,
-};
-use tenure_pipeline::{
-    committer::{
-        BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,
-        RowRejection, Target, Ticket, Work, WorkResult,
-    },
-    committer_task::{Group, ResultSender, ToWriter, WriterCommand},
-    sink::{
-        ClaimError, Claimed, FenceStates, FlowSink, Pacing, PendingWrite, SinkOpener, Written, archive::Archive,
-        ledger::Ledger,
-    },
-    world::World,
 };
 use tokio::sync::{mpsc, oneshot};
 

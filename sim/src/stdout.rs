@@ -9,15 +9,15 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_codec::record::{Batch, Cell, Row};
+use tenure_connector::{
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written},
+    world::World,
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::{
-    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written},
-    world::World,
-};
 
 use crate::{event::Event, executor::lock, sinks::Line};
 

@@ -21,6 +21,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
+use tenure_connector::source::{Chunk, End, Opener, Source};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -30,7 +31,6 @@ use tenure_document::{
     id::FlowId,
     moment::Rng,
 };
-use tenure_pipeline::source::{Chunk, End, Opener, Source};
 
 use self::{broadcast::Subscriptions, broker::BrokerConnection};
 pub use self::{

@@ -6,9 +6,9 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_document::moment::Moment;
 use tenure_node::runtime::critical_task::Process;
-use tenure_pipeline::world::World;
 
 use crate::{
     event::Event,

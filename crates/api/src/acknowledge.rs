@@ -6,11 +6,11 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use serde::{Deserialize, Serialize};
+use tenure_connector::sink::{archive::Archive, ledger::LedgerError};
 use tenure_control::flow_status::sink_watch::KNOWN_LOSS_WINDOW;
 use tenure_document::id::FlowId;
 use tenure_flow_rules::gap::{AcknowledgedLoss, Gap, MAX_GAPS_PER_FLOW};
 use tenure_node::backend::FlowChange;
-use tenure_pipeline::sink::{archive::Archive, ledger::LedgerError};
 
 use crate::{
     app::Shared,

@@ -11,6 +11,7 @@ use std::{
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tenure_connector::sink::{archive::Archive, ledger::LedgerError};
 use tenure_document::{
     flow::{Document, Spec, spec::RowHost},
     id::{FlowId, NodeName},
@@ -20,10 +21,7 @@ use tenure_document::{
 };
 use tenure_identity::http::NeighbourClients;
 use tenure_node::read_model::{ClusterSnapshot, ObservedFlow};
-use tenure_pipeline::{
-    connectors::Connectors,
-    sink::{archive::Archive, ledger::LedgerError},
-};
+use tenure_pipeline::connectors::Connectors;
 use tokio::{sync::Semaphore, time::timeout};
 
 use crate::{problem::Problem, request};

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
+use tenure_connector::sink::archive::{Archive, TableCheck};
 use tenure_control::{
     catalog::FieldChange,
     store_entry::{Desired, Flow},
@@ -15,7 +16,6 @@ use tenure_document::{
 };
 use tenure_flow_rules::backlog::{is_live, keeps_connection};
 use tenure_node::read_model::ObservedFlow;
-use tenure_pipeline::sink::archive::{Archive, TableCheck};
 use tokio::time::Instant;
 
 use crate::{

@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use serde::{Deserialize, Serialize};
+use tenure_connector::sink::archive::Archive;
 use tenure_document::{
     flow::{Document, spec::Span},
     id::{FlowId, NodeName},
@@ -16,7 +17,6 @@ use tenure_document::{
 };
 use tenure_flow_rules::gap::{Gap, SinkTime, availability::Uptime};
 use tenure_node::{backend::labels::LabelSelector, calendar::Calendar};
-use tenure_pipeline::sink::archive::Archive;
 use tokio::time::{Instant, timeout_at};
 use utoipa::IntoParams;
 

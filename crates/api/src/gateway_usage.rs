@@ -9,9 +9,9 @@ use axum::{
     http::{Method, StatusCode},
 };
 use futures_util::future::join_all;
+pub use tenure_connector::outlets::GatewayUsage;
+use tenure_connector::outlets::Outlets;
 use tenure_node::backend::Backend;
-pub use tenure_pipeline::outlets::GatewayUsage;
-use tenure_pipeline::outlets::Outlets;
 use tokio::time::timeout;
 use tracing::debug;
 

@@ -11,6 +11,7 @@ use axum::{
 };
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::{RejectedId, text::escape_invalid_utf8};
+use tenure_connector::sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredRejected};
 use tenure_control::store_entry::Flow;
 use tenure_document::{
     flow::{Reason, spec::Sink},
@@ -18,7 +19,6 @@ use tenure_document::{
     token::Token,
 };
 use tenure_node::backend::{FlowChange, check_replay};
-use tenure_pipeline::sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredRejected};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
+use tenure_connector::sink::archive::Archive;
 use tenure_document::{id::FlowId, parse_error::ParseError};
 use tenure_node::backend::labels::LabelSelector;
-use tenure_pipeline::sink::archive::Archive;
 use tokio::time::Instant;
 use utoipa::IntoParams;
 

@@ -6,13 +6,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
+use tenure_connector::sink::archive::Archive;
 use tenure_document::{
     flow::{Document, guarantees::sends_position},
     id::FlowId,
 };
 use tenure_flow_rules::gap::{Gap, reasons::UPDATED};
 use tenure_node::read_model::ObservedFlow;
-use tenure_pipeline::sink::archive::Archive;
 use tokio::time::Instant;
 
 use crate::{

@@ -12,9 +12,9 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::{TryStreamExt as _, stream};
+use tenure_connector::outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody};
 use tenure_control::store_entry::Desired;
 use tenure_document::{flow::spec::Sink, id::FlowId};
-use tenure_pipeline::outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody};
 use tokio::time::{Instant, sleep};
 
 use crate::{

@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use tenure_config::Config;
+use tenure_connector::outlets::Outlets;
 use tenure_identity::Identity;
 use tenure_node::metric_labels::MetricLabels;
-use tenure_pipeline::outlets::Outlets;
 use tenure_sources::ingest::Inlets;
 use tokio::sync::watch;
 

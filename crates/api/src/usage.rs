@@ -9,13 +9,13 @@ use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use tenure_codec::timestamp;
+use tenure_connector::sink::archive::{Archive, DailyUsage, StoredAmount, USAGE_UNSUPPORTED};
 use tenure_document::{
     flow::spec::{Database, Span},
     id::FlowId,
     parse_error::ParseError,
 };
 use tenure_node::{backend::labels::LabelSelector, calendar::utc};
-use tenure_pipeline::sink::archive::{Archive, DailyUsage, StoredAmount, USAGE_UNSUPPORTED};
 use tokio::time::Instant;
 use utoipa::IntoParams;
 

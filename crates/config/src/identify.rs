@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use tenure_connector::world::World;
 use tenure_identity::{Identity, secret::SecretSource};
-use tenure_pipeline::world::World;
 use tenure_system::error::StartError;
 
 use crate::Config;

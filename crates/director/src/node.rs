@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use tenure_api::{ApiSettings, views::DirectorsView};
 use tenure_config::Config;
+use tenure_connector::world::World;
 use tenure_director_rules::{Ad, NODE_INSTANCE_PREFIX};
 use tenure_document::flow::spec::Span;
 use tenure_identity::access::AccessRole;
 use tenure_node::runtime::node::NodeHandle;
-use tenure_pipeline::world::World;
 use tenure_system::{error::StartError, random::random_holder};
 use tokio::{sync::watch, time::sleep};
 

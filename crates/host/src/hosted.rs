@@ -10,6 +10,7 @@ use tenure_api::{
     relay::{OwnFlows, Readiness, Relay, Servers},
 };
 use tenure_config::{Config, Role, identify};
+use tenure_connector::unsealing::Unsealing;
 use tenure_control::{
     coordinator::Settings,
     fitness::SelfCheck,
@@ -43,7 +44,7 @@ use tenure_node::{
         tokio_world::{FatalErrorHook, TaskGroup},
     },
 };
-use tenure_pipeline::{backlog::BacklogSettings, connectors::Setup as ConnectSetup, unsealing::Unsealing};
+use tenure_pipeline::{backlog::BacklogSettings, connectors::Setup as ConnectSetup};
 use tenure_sinks::{
     built,
     registry::{BodyFileSettings, Sinks},

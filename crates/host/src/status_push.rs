@@ -3,6 +3,7 @@
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_control::{
     catalog::CatalogStatus,
     failure_detector::{Dialed, FailureReport},
@@ -16,7 +17,6 @@ use tenure_node::{
     },
     status::NodeReport,
 };
-use tenure_pipeline::world::World;
 use tenure_store_embedded::{AppInbox, Incoming};
 use tokio::{
     io::AsyncReadExt,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tenure_api::trial_runner::{TrialError, TrialLimits, TryFlow};
 use tenure_config::Config;
+use tenure_connector::source::Opener;
 use tenure_document::flow::Spec;
-use tenure_pipeline::source::Opener;
 use tenure_sources::opener::Sources;
 
 /// Reads a flow's source through the opener, and returns the report of `tenure try`.

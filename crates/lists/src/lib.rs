@@ -16,13 +16,13 @@ mod postgres;
 
 use futures_util::future::BoxFuture;
 use tenure_aws::Provider;
+use tenure_connector::row_reader::RowReader;
 use tenure_document::{
     catalog::{ListError, RowFormat, RowSource},
     host::{Host, HostLocation},
     list::{MAX_LIST_BYTES, RowList, text::parse},
 };
 use tenure_net::{http::HttpClient, reach::ApprovedNetworks};
-use tenure_pipeline::row_reader::RowReader;
 use tenure_sources::exec::ExecList;
 use tenure_system::access::FlowAccess;
 

@@ -6,6 +6,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, select};
+use tenure_connector::{row_reader::RowReader, world::World};
 use tenure_control::{
     catalog::CatalogStatus,
     cluster_state::ClusterState,
@@ -25,8 +26,6 @@ use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
     connectors::{Connectors, Setup as ConnectSetup},
     pipeline::LiveFeeds,
-    row_reader::RowReader,
-    world::World,
 };
 use tenure_store::{Key, Store};
 use tokio::sync::{mpsc, watch};

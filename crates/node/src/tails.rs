@@ -16,8 +16,8 @@ use tenure_codec::record::{
     tap::{RawRecord, RecordOutcome, Redactor, Tap, TapListener},
     text::{escape_invalid_utf8, readable},
 };
+use tenure_connector::gauge::Gauge;
 use tenure_document::{flow::Spec, id::FlowId};
-use tenure_pipeline::gauge::Gauge;
 
 /// Maximum number of viewers on one node. It bounds the memory of their queues and the work of filling them.
 pub const MAX_VIEWERS: usize = 32;

@@ -6,6 +6,14 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, OptionFuture, ready},
 };
+use tenure_connector::{
+    gauge::{Gauge, OnPhase},
+    loss::LossReport,
+    sink::{ClaimError, FenceStates, SinkOpener, archive::Archive},
+    source::{Opener, PipelineView, SourceSecrets},
+    stop::StopSignal,
+    world::World,
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -17,15 +25,7 @@ use tenure_document::{
 use tenure_flow_rules::{gap::RecordLoss, grant::Grant, last_commit::LastCommit, supervisor::Exit};
 use tenure_system::keyring;
 
-use crate::{
-    gauge::{Gauge, OnPhase},
-    loss::LossReport,
-    pipeline::{self, LiveFeeds, Parts, WarmUp, drive, memory::MemoryBudget},
-    sink::{ClaimError, FenceStates, SinkOpener, archive::Archive},
-    source::{Opener, PipelineView, SourceSecrets},
-    stop::StopSignal,
-    world::World,
-};
+use crate::pipeline::{self, LiveFeeds, Parts, WarmUp, drive, memory::MemoryBudget};
 
 /// The dependencies that a node passes to [`Connectors::new`].
 pub struct Setup {

@@ -3,8 +3,7 @@
 use encoding_rs::Encoding;
 use serde::{Deserialize, Serialize};
 use tenure_codec::decoder::{BrokerFacts, Frame, FrameDefect, FrameSplitter, HeaderVisitor, MessageMetadata};
-
-use crate::source::{Chunk, End};
+use tenure_connector::source::{Chunk, End};
 
 /// One thing that a reader has received or observed.
 #[derive(Clone, PartialEq, Debug)]
@@ -18,7 +17,7 @@ pub(crate) enum FeedEntry<'a> {
     Lines(&'a [u8]),
     /// A position that arrived without a record.
     Position(&'a [u8]),
-    /// See [`End::PollStart`](crate::source::End::PollStart). No backlog has these entries.
+    /// See [`End::PollStart`](tenure_connector::source::End::PollStart). No backlog has these entries.
     PollStart(&'a [u8]),
     /// An HTTP response has ended normally. It is unchanged if its status was 304.
     ResponseEnd {

@@ -1,5 +1,5 @@
 //! The pipeline of one flow, which passes a feed from a reader to a writer. It does not depend on an async runtime. It
-//! awaits only the futures that it is given, and gets the time only from its [`World`](crate::world::World).
+//! awaits only the futures that it is given, and gets the time only from its [`World`](tenure_connector::world::World).
 //!
 //! A pipeline claims the fence once, and ends if a write fails. The node then starts another one after a backoff, which
 //! is the retry policy for all sinks. A feed that resumes is opened after the claim, at the position from that claim. A
@@ -22,6 +22,7 @@ mod writer;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tenure_connector::stop::Stop;
 use tenure_flow_rules::supervisor::Exit;
 
 pub(crate) use self::driven::drive;
@@ -30,7 +31,6 @@ pub use self::{
     reader::{Announcements, LiveFeed, LiveFeeds, ReaderHook, WarmTotals, WarmUp},
     writer::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS},
 };
-use crate::stop::Stop;
 
 /// Maximum time that a pipeline waits for the ledger. It allows for one repeated write.
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -19,8 +19,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_document::moment::Moment;
-use tenure_pipeline::world::World;
 use tokio::sync::oneshot;
 
 /// A node uses one in this many of the server's connections, so that three nodes leave a quarter for applications.

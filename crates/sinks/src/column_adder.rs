@@ -9,11 +9,11 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_backoff::delay;
+use tenure_connector::{sink::ClaimError, world::World};
 use tenure_document::{
     flow::{Reason, reason::Code},
     moment::Moment,
 };
-use tenure_pipeline::{sink::ClaimError, world::World};
 use tokio::sync::Mutex;
 use tracing::info;
 

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use tenure_codec::record::Cell;
+use tenure_connector::{
+    sink::{FlowSink, Hub},
+    world::World,
+};
 use tenure_document::flow::{
     Reason, Spec,
     spec::{Column, Database, DatabaseAddress},
 };
 use tenure_net::reach::Reach;
-use tenure_pipeline::{
-    sink::{FlowSink, Hub},
-    world::World,
-};
 use tenure_system::secret;
 
 use crate::{budget::Budgets, rejections::RejectionStreaks};

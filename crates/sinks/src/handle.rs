@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_codec::{prefetch::prefetch, record::Batch};
-use tenure_document::flow::{Reason, Spec};
-use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{
+use tenure_connector::sink::{
     BatchAdvice, ClaimError, Claimed, FlowSink, Pacing, PendingWrite, archive::Archive, ledger::Ledger,
 };
+use tenure_document::flow::{Reason, Spec};
+use tenure_flow_rules::grant::{Grant, Permit};
 
 use crate::{
     load::{Division, NewLoad},

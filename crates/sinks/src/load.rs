@@ -14,15 +14,15 @@ use tenure_codec::record::{
     Batch, OpenRows, PositionTag, Rejected, Row,
     routing::{Routing, TableCells},
 };
+use tenure_connector::{
+    committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Submission, Target, route_rejected_reason},
+    sink::{BatchAdvice, PendingWrite, Written},
+};
 use tenure_document::{
     flow::{Reason, Spec},
     id::FlowId,
 };
 use tenure_flow_rules::skipped_rows::counts_skipped;
-use tenure_pipeline::{
-    committer::{Member, Nonce, Payload, RejectedRow, RowRejection, Submission, Target, route_rejected_reason},
-    sink::{BatchAdvice, PendingWrite, Written},
-};
 
 use crate::{
     cleanup::Cleanup,

@@ -10,6 +10,12 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
+use tenure_connector::{
+    outlets::Outlets,
+    push::{Checkpoints, PushSink},
+    sink::{FenceStates, FlowSink, Hub, SinkOpener, driver::Driven, label::SinkLabel},
+    world::World,
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -21,12 +27,6 @@ use tenure_document::{
 use tenure_net::{
     http::HttpClient,
     reach::{ApprovedNetworks, Reach},
-};
-use tenure_pipeline::{
-    outlets::Outlets,
-    push::{Checkpoints, PushSink},
-    sink::{FenceStates, FlowSink, Hub, SinkOpener, driver::Driven, label::SinkLabel},
-    world::World,
 };
 use tenure_system::access::FlowAccess;
 use tokio::runtime::Handle;

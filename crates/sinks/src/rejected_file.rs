@@ -13,12 +13,12 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::future::BoxFuture;
 use serde_json::json;
 use tenure_codec::record::{Batch, Rejected};
+use tenure_connector::sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written};
 
 /// Size at which the file is rotated. It is renamed to `FLOW.ndjson.1`, replacing the previous file of that name.
 const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;

@@ -9,8 +9,8 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
+use tenure_connector::{committer::too_many_rejected, sink::Written};
 use tenure_document::id::FlowId;
-use tenure_pipeline::{committer::too_many_rejected, sink::Written};
 
 /// The number of consecutive rejected rows per flow. Each node has one such map, which contains only the flows whose
 /// rows are currently being rejected.

@@ -11,11 +11,11 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_codec::record::{MAX_REJECTED_BYTES_PER_FLOW, MAX_REJECTED_PER_FLOW, Rejected, RejectedId, StoredDetails};
-use tenure_document::{id::FlowId, token::Token};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{Member, RejectedRow, Submission},
     sink::archive::StoredRejected,
 };
+use tenure_document::{id::FlowId, token::Token};
 
 use crate::{
     cleanup::Cleanup,

@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use tenure_connector::sink::{BatchAdvice, Written};
 use tenure_document::flow::{Document, Reason};
 use tenure_flow_rules::backlog::must_keep_batch;
-use tenure_pipeline::sink::{BatchAdvice, Written};
 
 use crate::{cleanup::DeletedRejections, rejections::RejectionStreaks};
 
@@ -34,7 +34,7 @@ impl Retries {
     }
 
     /// Notes a transient error of the write in flight, and returns true if the write must be repeated. `is_late` says
-    /// whether it has been failing for [`RETRY_TIMEOUT`](tenure_pipeline::committer::RETRY_TIMEOUT).
+    /// whether it has been failing for [`RETRY_TIMEOUT`](tenure_connector::committer::RETRY_TIMEOUT).
     pub(crate) fn continue_after(&self, error: &Reason, is_late: bool) -> bool {
         *self.error.lock() = Some(Box::new(error.clone()));
         !self.is_stopping() && (self.keeps_batch || !is_late)

@@ -1,7 +1,7 @@
 //! Counts the rows of a batch that `on_conflict: skip` or `newer_by` left out.
 
 use parking_lot::Mutex;
-use tenure_pipeline::committer::Nonce;
+use tenure_connector::committer::Nonce;
 
 /// The number of skipped rows in each attempt to commit one batch. It is always 0 if the flow does not count them.
 ///

@@ -10,16 +10,16 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, text::readable};
+use tenure_connector::{
+    sink::{ClaimError, Claimed, FenceState, FlowSink, Hub, PendingWrite, Written},
+    world::{World, validity_ended},
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     text::printable_lines,
 };
 use tenure_flow_rules::grant::{Grant, Permit, Validity};
-use tenure_pipeline::{
-    sink::{ClaimError, Claimed, FenceState, FlowSink, Hub, PendingWrite, Written},
-    world::{World, validity_ended},
-};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Maximum number of bytes that can be written to a pipe atomically (`PIPE_BUF` on Linux).

@@ -1,4 +1,4 @@
-//! The part of [`Archive::missing_columns`](tenure_pipeline::sink::archive::Archive::missing_columns) that the SQL sinks
+//! The part of [`Archive::missing_columns`](tenure_connector::sink::archive::Archive::missing_columns) that the SQL sinks
 //! share.
 
 use std::{
@@ -6,8 +6,8 @@ use std::{
     sync::Arc,
 };
 
+use tenure_connector::sink::archive::TableCheck;
 use tenure_document::flow::Spec;
-use tenure_pipeline::sink::archive::TableCheck;
 
 use crate::{
     repeat_key::RepeatKey,

@@ -10,12 +10,12 @@ use core::fmt::NumBuffer;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tenure_document::moment::Moment;
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{Member, Nonce, Payload as _, RejectedRow},
     sink::archive::{DailyUsage, StoredAmount},
     world::World,
 };
+use tenure_document::moment::Moment;
 use time::UtcDateTime;
 
 use crate::{

@@ -1,8 +1,8 @@
 //! Counts the messages that match an `answers` rule, and warns if they seem to be the feed's data. Such messages are
 //! not stored by default, which is right for a ping, but loses an event that the upstream wants acknowledged.
 
+use tenure_connector::source::SourceReport;
 use tenure_document::flow::{reason::Code, spec::AnswerRule};
-use tenure_pipeline::source::SourceReport;
 
 /// A rule whose condition or reply contains one of these words responds to pings.
 const PING_WORDS: [&str; 5] = ["ping", "pong", "heartbeat", "alive", "keepalive"];

@@ -8,6 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tenure_codec::compression::max_message_bytes;
+use tenure_connector::source::{MessageSource, Source, SourceSecrets};
 use tenure_document::flow::{
     Reason, Spec,
     reason::Code,
@@ -16,7 +17,6 @@ use tenure_document::flow::{
 use tenure_net::{
     attempts::first_success, oauth2::TokenClient, reach::Reach, tls::Trust, upstreams::ConnectionAttempt,
 };
-use tenure_pipeline::source::{MessageSource, Source, SourceSecrets};
 
 use crate::registry::SchemaLoader;
 

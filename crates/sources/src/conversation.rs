@@ -17,6 +17,7 @@ use tenure_codec::{
     decoder::{ConditionMatcher, FieldRedactor},
     record::Position,
 };
+use tenure_connector::source::{Chunk, End, HeldReplies, Source, SourceReport};
 use tenure_document::flow::{
     Reason,
     reason::Code,
@@ -25,7 +26,6 @@ use tenure_document::flow::{
     },
 };
 use tenure_net::transcript::{Transmission, report};
-use tenure_pipeline::source::{Chunk, End, HeldReplies, Source, SourceReport};
 
 pub(crate) use self::saving::Saver;
 use self::{

@@ -3,12 +3,12 @@
 use std::task::{Context, Poll, ready};
 
 use tenure_codec::compression::{Decompressor, MessageDecompressor, RejectedMessage, max_message_bytes};
+use tenure_connector::source::{Chunk, End, Source};
 use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{Codec, Compression},
 };
-use tenure_pipeline::source::{Chunk, End, Source};
 
 use crate::duplex::{DuplexSource, Outgoing};
 

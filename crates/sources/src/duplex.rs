@@ -2,8 +2,8 @@
 
 use std::task::{Context, Poll};
 
+use tenure_connector::source::Source;
 use tenure_document::flow::Reason;
-use tenure_pipeline::source::Source;
 
 /// A source that can also send messages to its upstream.
 pub(crate) trait DuplexSource: Source {

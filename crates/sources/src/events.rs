@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::de::IgnoredAny;
-use tenure_pipeline::source::{Chunk, End};
+use tenure_connector::source::{Chunk, End};
 
 /// Upper limit for the `retry` delay that a server requests.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);

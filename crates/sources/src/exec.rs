@@ -10,8 +10,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use rustix::process::{Pid, Signal, kill_process_group};
+use tenure_connector::source::{Chunk, End, Source, SourceSecrets};
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::source::{Chunk, End, Source, SourceSecrets};
 use tokio::{
     process::{Child, ChildStderr, ChildStdin, ChildStdout, Command},
     time::timeout,

@@ -19,6 +19,7 @@ use hyper::{
 };
 use tenure_aws::{Credentials, object_read::ObjectReader};
 use tenure_codec::compression::Decompressor;
+use tenure_connector::source::{End, Source, SourceSecrets};
 use tenure_document::flow::{
     Reason,
     guarantees::stops_on_lease_loss,
@@ -39,7 +40,6 @@ use tenure_net::{
     transcript::ShownBody,
     upstreams::ConnectionAttempt,
 };
-use tenure_pipeline::source::{End, Source, SourceSecrets};
 
 use self::{
     body::{BodyEnd, Framing, ResponseBody},

@@ -13,11 +13,11 @@ use bytes::Bytes;
 use hyper::HeaderMap;
 use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::conversion::Converter;
+use tenure_connector::source::{MessageSource, Source, SourceMessage};
 use tenure_document::{
     flow::{Reason, Spec, reason::Code, spec::Ingest},
     id::FlowId,
 };
-use tenure_pipeline::source::{MessageSource, Source, SourceMessage};
 use tenure_system::{secret, secret::is_same};
 use tokio::sync::{mpsc, oneshot};
 

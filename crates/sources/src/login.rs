@@ -9,6 +9,7 @@ use hyper::{
     HeaderMap, Method, Request, Uri,
     header::{ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, LOCATION, RETRY_AFTER},
 };
+use tenure_connector::source::SourceSecrets;
 use tenure_document::flow::{
     Reason,
     reason::Code,
@@ -22,7 +23,6 @@ use tenure_net::{
     transcript::{self, Transmission, report},
     upstreams::ConnectionAttempt,
 };
-use tenure_pipeline::source::SourceSecrets;
 use tokio::time::timeout;
 
 use self::cookies::Cookies;

@@ -9,6 +9,9 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
+use tenure_connector::source::{
+    ConverterLoading, OPEN_TIMEOUT, Opener, PipelineView, Source, SourceSecrets, with_converter,
+};
 use tenure_document::flow::{
     Reason, Spec,
     reason::Code,
@@ -23,9 +26,6 @@ use tenure_net::{
     reach::{ApprovedNetworks, Reach},
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
-};
-use tenure_pipeline::source::{
-    ConverterLoading, OPEN_TIMEOUT, Opener, PipelineView, Source, SourceSecrets, with_converter,
 };
 use tenure_system::{access::FlowAccess, descriptors};
 use tokio::time::{Instant, timeout};

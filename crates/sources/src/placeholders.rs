@@ -16,6 +16,7 @@ use tenure_codec::{
     decoder::{split_session_position, time_of},
     record::Position,
 };
+use tenure_connector::source::SourceSecrets;
 use tenure_document::flow::{
     Reason,
     reason::Code,
@@ -28,7 +29,6 @@ use tenure_net::{
     reach::{ApprovedNetworks, Reach},
     transcript::{Transmission, report},
 };
-use tenure_pipeline::source::SourceSecrets;
 
 use crate::{
     reach,

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use memchr::memchr3;
 use tenure_codec::decoder::{Charset, FrameScanner};
+use tenure_connector::source::{Chunk, End};
 use tenure_document::flow::spec::Codec;
-use tenure_pipeline::source::{Chunk, End};
 
 /// Splits a stream into lines, or into frames if the codec has a `framing`. Passes WebSocket messages through
 /// unchanged. A line ends with a line feed, a carriage return or a NUL. Two consecutive terminators produce an empty

@@ -13,6 +13,7 @@ use hyper::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tenure_codec::conversion::{Converter, SchemaFormat};
+use tenure_connector::source::SourceSecrets;
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -26,7 +27,6 @@ use tenure_net::{
     reach::{ApprovedNetworks, Reach},
     tls::Files,
 };
-use tenure_pipeline::source::SourceSecrets;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The registry's error code for an ID that it does not have.

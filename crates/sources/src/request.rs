@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use hyper::{Uri, http::uri::InvalidUri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tenure_connector::source::SourceSecrets;
 use tenure_document::{
     flow::{
         Reason,
@@ -13,7 +14,6 @@ use tenure_document::{
     percent,
 };
 use tenure_net::http::shown;
-use tenure_pipeline::source::SourceSecrets;
 
 use crate::placeholders::PlaceholderValues;
 

@@ -6,6 +6,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use tenure_connector::source::{Chunk, End, Source};
 use tenure_document::flow::{Reason, reason::Code, spec::Tcp};
 use tenure_net::{
     http::Route,
@@ -14,7 +15,6 @@ use tenure_net::{
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
-use tenure_pipeline::source::{Chunk, End, Source};
 use tokio::io::AsyncWrite;
 
 use crate::{

@@ -11,6 +11,7 @@ use std::{
 
 use futures_util::{Sink, Stream};
 use tenure_codec::compression::max_message_bytes;
+use tenure_connector::source::{Chunk, End, Source, SourceSecrets};
 use tenure_document::{
     flow::{
         Reason,
@@ -25,7 +26,6 @@ use tenure_net::{
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
-use tenure_pipeline::source::{Chunk, End, Source, SourceSecrets};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{

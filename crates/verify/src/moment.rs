@@ -27,7 +27,7 @@ pub struct SinkFacts {
     /// The fence rows, or `None` if the fence table does not exist.
     pub fences: Option<Fences>,
     /// For each flow, the table and the record field that its stored position applies to. See
-    /// [`tenure_pipeline::sink::position_scope`] for the format. A flow has no entry until a holder has claimed the table.
+    /// [`tenure_connector::sink::position_scope`] for the format. A flow has no entry until a holder has claimed the table.
     pub about: BTreeMap<String, String>,
     /// Seconds since each fence row was last changed, by the database's clock.
     pub idle: BTreeMap<String, i64>,

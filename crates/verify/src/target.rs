@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tenure_connector::sink::position_scope;
 use tenure_document::flow::{
     Spec,
     guarantees::{Replay, guarantees},
     spec::{Column, Database, Param, Sink},
 };
-use tenure_pipeline::sink::position_scope;
 
 use crate::broker::{BrokerFlow, OffsetColumns};
 

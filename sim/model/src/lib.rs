@@ -27,7 +27,7 @@
 //! - `untimed::node` has a node's reaction to an order (`control::node`). It omits the clock, the rate limit and the
 //!   timeouts, which do not matter when every step can take any time.
 //! - `untimed::sink` has the SQL statements for the fence (`tenure_sinks::postgres::fence`), and the handling of a
-//!   commit that gets no response (`tenure_pipeline::committer`).
+//!   commit that gets no response (`tenure_connector::committer`).
 //! - `files` has the order of the `s3` sink's requests.
 //! - `connections` has the steps of a holder, a second node and the coordinator for a flow with `continuity`.
 //! - `packed` has the SQL in `tenure_sinks::postgres::packed`, and the committer's use of the real `Packer`.

@@ -10,6 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
+use tenure_connector::row_reader::RowReader;
 use tenure_document::{
     catalog::{ListError, RowSource},
     host::{Host, HostLocation, Zone},
@@ -17,7 +18,6 @@ use tenure_document::{
     list::RowList,
     moment::Rng,
 };
-use tenure_pipeline::row_reader::RowReader;
 
 use crate::{
     executor::{Executor, lock},

@@ -4,16 +4,16 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Rejected, RejectedId, RejectionStage};
+use tenure_connector::sink::{
+    archive::{Archive, RejectedOrder, StoredGaps, StoredRejected},
+    ledger::{GapTable, LedgerError},
+};
 use tenure_document::{
     flow::{Reason, Spec},
     id::FlowId,
     token::{Holder, Token},
 };
 use tenure_flow_rules::gap::{Gap, SinkTime};
-use tenure_pipeline::sink::{
-    archive::{Archive, RejectedOrder, StoredGaps, StoredRejected},
-    ledger::{GapTable, LedgerError},
-};
 
 use super::{REJECTION, Shared, unreachable};
 use crate::database::{Database, RejectedRecord};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tenure_connector::committer::Nonce;
 use tenure_flow_rules::packing::{PackedBatch, Packer};
-use tenure_pipeline::committer::Nonce;
 
 use super::Shared;
 use crate::{

@@ -11,6 +11,11 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::record::Position;
+use tenure_connector::{
+    push::{NotAccepted, PushSink, Receiver},
+    sink::{FenceStates, FlowSink, SinkOpener},
+    source::{Chunk, End, Opener, Source, SourceSecrets},
+};
 use tenure_control::transfer::ID_PREFIX;
 use tenure_document::{
     flow::{Reason, Spec, reason::Code},
@@ -18,12 +23,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::grant::Validity;
 use tenure_node::runtime::checkpoints::CheckpointWriter;
-use tenure_pipeline::{
-    connectors::Setup,
-    push::{NotAccepted, PushSink, Receiver},
-    sink::{FenceStates, FlowSink, SinkOpener},
-    source::{Chunk, End, Opener, Source, SourceSecrets},
-};
+use tenure_pipeline::connectors::Setup;
 
 use super::partners::{LENGTH, Partners};
 use crate::{

@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
+use tenure_connector::source::{Chunk, End, Source};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
-use tenure_pipeline::source::{Chunk, End, Source};
 use tokio::sync::oneshot;
 
 use super::{Connection, Content, QUIET, STALLED, Upstream};

@@ -6,8 +6,8 @@ use std::{
 };
 
 use tenure_codec::record::Position;
+use tenure_connector::source::{MessageSource, Source as _, SourceMessage};
 use tenure_document::{flow::Reason, id::FlowId};
-use tenure_pipeline::source::{MessageSource, Source as _, SourceMessage};
 
 use super::{Class, Connection, Upstream};
 use crate::{event::Event, executor::lock, net::Place};

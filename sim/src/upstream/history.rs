@@ -2,8 +2,8 @@
 
 use std::task::{Context, Poll};
 
+use tenure_connector::source::{Chunk, End, Source};
 use tenure_document::flow::{Reason, Spec, reason::Code, spec::Param};
-use tenure_pipeline::source::{Chunk, End, Source};
 
 use super::{Upstream, lock};
 use crate::time::Time;

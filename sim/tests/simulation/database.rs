@@ -9,6 +9,10 @@ use std::{
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell, Position};
+use tenure_connector::{
+    sink::{ClaimError, FlowSink, SinkOpener, Written},
+    world::World,
+};
 use tenure_document::{
     flow::{Document, OnLeaseLoss, Spec},
     id::FlowId,
@@ -17,10 +21,6 @@ use tenure_document::{
 };
 use tenure_flow_rules::grant::{Grant, Validity};
 use tenure_node::runtime::tokio_world::TokioWorld;
-use tenure_pipeline::{
-    sink::{ClaimError, FlowSink, SinkOpener, Written},
-    world::World,
-};
 use tenure_sim::{
     database::Database,
     executor::Executor,

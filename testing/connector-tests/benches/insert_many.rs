@@ -13,9 +13,9 @@ use mongodb::{Client, bson::rawdoc};
 use serde_json::json;
 use support::{grant, spec, world};
 use tenure_codec::record::{Batch, Cell, Position};
+use tenure_connector::sink::Written;
 use tenure_document::{flow::OnLeaseLoss::RideThrough, moment::Moment};
 use tenure_flow_rules::grant::Grant;
-use tenure_pipeline::sink::Written;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::mongodb::MongoDb;
 

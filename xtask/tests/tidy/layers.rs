@@ -40,25 +40,26 @@ fn the_lower_crates_depend_only_on_the_crates_that_the_architecture_allows() {
         ("codec", "document flow-rules", "a codec does no I/O"),
         ("formats", "codec document flow-rules", "a format does no I/O"),
         ("net", "document flow-rules system", "connections do not depend on the data that they carry"),
-        ("pipeline", "codec document flow-rules net system", "the pipeline knows connectors only by their contracts"),
+        ("connector", "codec document flow-rules net system", "a connector does not depend on the pipeline"),
+        ("pipeline", "codec connector document flow-rules net system", "it knows connectors only by their contracts"),
         (
             "sources",
-            "aws codec document flow-rules formats net pipeline system",
+            "aws codec connector document flow-rules formats net system",
             "a source uses neither a sink nor the store",
         ),
         (
             "sinks",
-            "aws codec document flow-rules net pipeline postgres system",
+            "aws codec connector document flow-rules net postgres system",
             "a sink uses neither a source nor the store",
         ),
         (
             "lists",
-            "aws codec document flow-rules formats net pipeline postgres sinks sources system",
+            "aws codec connector document flow-rules formats net postgres sinks sources system",
             "a list's reader does not use the store",
         ),
         (
             "node",
-            "codec control document flow-rules net pipeline store system",
+            "codec connector control document flow-rules net pipeline store system",
             "the simulator provides its own engine and connectors",
         ),
         ("fleet", "document system", "fleet must only run nodes as processes"),
@@ -79,7 +80,7 @@ fn the_backoff_crate_has_no_dependencies() {
 #[test]
 fn a_change_to_a_sink_does_not_rebuild_the_http_servers() {
     for name in ["api", "dataspace", "director"] {
-        assert!(!crates_below(name).contains("sinks"), "{name} must use the contracts in the pipeline crate");
+        assert!(!crates_below(name).contains("sinks"), "{name} must use the contracts in the connector crate");
     }
 }
 
@@ -151,7 +152,7 @@ fn the_rules_of_the_brokers_import_only_pure_code() {
 fn the_pipeline_and_the_committer_do_not_use_tokio_or_the_system_clock() {
     Rule::within(&[
         "crates/pipeline/src/pipeline",
-        "crates/pipeline/src/committer/",
+        "crates/connector/src/committer/",
         "crates/codec/src/",
         "crates/formats/src/",
     ])
@@ -256,7 +257,7 @@ fn the_wall_clock_is_read_only_in_the_allowed_modules() {
         "crates/net/src/oauth2/assertion.rs",  // Reads the clock to date a client assertion.
         "crates/sources/src/login/cookies.rs", // Reads the clock to expire cookies if a response has no `Date`.
         "crates/sources/src/opener.rs",        // Reads the clock for `{now}` and signed logins.
-        "crates/pipeline/src/world.rs",        // Reads the clock to record when a record arrived.
+        "crates/connector/src/world.rs",       // Reads the clock to record when a record arrived.
         "crates/node/src/calendar.rs",         // Reads the clock to show times and record downtime.
         "crates/cli/src/commands/",            // Reads the clock to show times to users.
         "crates/identity/src/process.rs",      // Reads the clock to check when certificates expire.

@@ -1,15 +1,15 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::{BoxFuture, ready};
+use tenure_connector::sink::{
+    archive::{RejectedOrder, StoredGaps, StoredRejected},
+    ledger::LedgerError,
+};
 use tenure_document::{flow::Reason, token::Token};
 use tenure_flow_rules::gap::{
     GapKey,
     GapKind::{self, *},
     GapRecords, MAX_GAPS_PER_FLOW,
-};
-use tenure_pipeline::sink::{
-    archive::{RejectedOrder, StoredGaps, StoredRejected},
-    ledger::LedgerError,
 };
 
 use super::{timeline::*, *};

@@ -2,11 +2,11 @@
 //! in braces, and any other credential by `***`.
 
 use parking_lot::{Mutex, MutexGuard};
+use tenure_connector::source::SourceSecrets;
 use tenure_document::flow::{
     Document, Reason, Spec,
     spec::{HIDDEN, HttpSource, Param, Secret, Text, leading, placeholders},
 };
-use tenure_pipeline::source::SourceSecrets;
 
 use super::credentials::{self, is_sensitive, looks_like_key};
 

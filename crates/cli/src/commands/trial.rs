@@ -28,6 +28,10 @@ use serde_json::Value;
 use tenure_api::trial_runner::{TrialError, TrialLimits};
 use tenure_codec::record::Position;
 use tenure_config::{Network, RawConfig};
+use tenure_connector::{
+    source::{Opener, SourceSecrets},
+    world::World,
+};
 use tenure_document::{
     catalog::RowSource,
     flow::{
@@ -47,8 +51,6 @@ use tenure_node::backend::backfill_request;
 use tenure_pipeline::{
     pipeline,
     pipeline::{Parts, memory::MemoryBudget},
-    source::{Opener, SourceSecrets},
-    world::World,
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_system::{bounded, document_files};

@@ -10,8 +10,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use clap::{ArgGroup, Args};
 use tenure_api::views::{FlowLine, StateView};
+use tenure_connector::sink::database_at;
 use tenure_document::flow::spec::{Database, DatabaseAddress, Secret, Span};
-use tenure_pipeline::sink::database_at;
 use tenure_system::document_files;
 use tenure_verify::{
     databases::{OpenSink, VerifyError},

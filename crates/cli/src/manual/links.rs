@@ -21,7 +21,7 @@ fn every_link_points_to_an_existing_file_or_heading() {
         "CONTRIBUTING.md",
         "SECURITY.md",
         "crates/control/PROTOCOL.md",
-        "crates/pipeline/CONNECTORS.md",
+        "crates/connector/CONNECTORS.md",
     ];
     let directories = ["deploy", "examples", "packaging", "sim", "chaos"].map(pages_below).concat();
     let mut broken = Vec::new();

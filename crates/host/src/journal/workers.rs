@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_pipeline::world::World;
+use tenure_connector::world::World;
 use tenure_store::TimeoutScale;
 use tenure_store_embedded::{Remote, Transport, WaitHook};
 use tenure_store_journal::servers;

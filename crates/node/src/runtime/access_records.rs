@@ -6,12 +6,12 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_control::{
     cluster_state::{ClusterState, Fact},
     mirror::Mirror,
     store_entry::revocations::Revocations,
 };
-use tenure_pipeline::world::World;
 use tenure_store::{Key, Store};
 
 use self::compat::TokenlessNodes;

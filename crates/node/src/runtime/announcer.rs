@@ -10,10 +10,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_control::node::SecondOfFlow;
 use tenure_document::id::{FlowId, NodeName};
 use tenure_flow_rules::continuity::{ANNOUNCEMENT_INTERVAL, Compared, Comparison};
-use tenure_pipeline::{pipeline::LiveFeeds, world::World};
+use tenure_pipeline::pipeline::LiveFeeds;
 use tracing::warn;
 
 use super::{courier::KnownNodes, node::NodeHandle};

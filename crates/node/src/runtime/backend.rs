@@ -13,6 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use prometheus_client::registry::Registry;
+use tenure_connector::world::World;
 use tenure_control::{
     cluster_state::{ClusterState, Stored, UnreadableCause},
     placement::plan::can_have,
@@ -30,7 +31,6 @@ use tenure_document::{
     release::unread,
 };
 use tenure_flow_rules::scope::PositionChange;
-use tenure_pipeline::world::World;
 use tenure_store::{MAX_TXN_BYTES, Store, Txn};
 
 use super::{

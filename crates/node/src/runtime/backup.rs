@@ -7,6 +7,7 @@ mod revocations;
 use std::{collections::BTreeSet, sync::Arc};
 
 use hex::FromHex as _;
+use tenure_connector::world::World;
 use tenure_control::store_entry::{SealingRecord, holds::Hold};
 use tenure_document::{
     flow::spec::{HasSecrets, Secret},
@@ -14,7 +15,6 @@ use tenure_document::{
     load::{self, DocumentError},
     release::{unread, unread_catalog},
 };
-use tenure_pipeline::world::World;
 use tenure_store::{Key, Snapshot, Store, Txn, state::MAX_IDS_PER_SECOND};
 use tenure_system::keyring::{KeyBytes, Keyring};
 

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use tenure_connector::world::World;
 use tenure_control::cluster_state::Stored;
 use tenure_document::id::Revision;
-use tenure_pipeline::world::World;
 use tenure_store::{Committed, Key, Snapshot, Store, Txn};
 
 use crate::{

@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
+use tenure_connector::{push::Checkpoints, world::World};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -16,7 +17,6 @@ use tenure_flow_rules::{
     checkpoint::Checkpoint,
     grant::{Grant, Validity},
 };
-use tenure_pipeline::{push::Checkpoints, world::World};
 use tenure_store::{Store, Txn};
 use tokio::sync::{Notify, watch};
 

@@ -7,8 +7,8 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_control::{cluster_state::Stored, store_entry::SealingRecord};
-use tenure_pipeline::world::World;
 use tenure_store::Store;
 use tenure_system::keyring::{KeySource, Keyring, KeysUnavailable};
 use tokio::sync::{Mutex, watch};

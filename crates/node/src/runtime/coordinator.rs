@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use tenure_connector::world::World;
 use tenure_control::{
     admission::refused_coordinator,
     cluster_state::Fact,
@@ -16,7 +17,6 @@ use tenure_document::{
     id::{NodeName, SessionId},
     moment::Moment,
 };
-use tenure_pipeline::world::World;
 use tenure_store::{Committed, Store, Txn};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};

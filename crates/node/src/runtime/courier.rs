@@ -14,6 +14,7 @@ use std::{
 
 use futures_util::future::select;
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_control::{
     cluster_state::ClusterState,
     leftovers::{LeftoverRouting, discarding_stop},
@@ -25,7 +26,7 @@ use tenure_document::{
     moment::Moment,
     token::Holder,
 };
-use tenure_pipeline::{backlog::Backlogs, world::World};
+use tenure_pipeline::backlog::Backlogs;
 use tenure_store::Store;
 use tokio::sync::{Semaphore, watch};
 

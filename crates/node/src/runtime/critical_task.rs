@@ -6,7 +6,7 @@
 use std::{future::Future, process, sync::Arc};
 
 use futures_util::FutureExt as _;
-use tenure_pipeline::world::World;
+use tenure_connector::world::World;
 use tenure_system::stderr;
 use tracing::Level;
 

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use tenure_connector::world::World;
 use tenure_control::{
     cluster_state::{ClusterState, Stored},
     fitness::{CheckKind, CheckResult, Checked, FailingFlows, Inspector, Needs, SelfCheck, Subject, representatives},
@@ -20,7 +21,7 @@ use tenure_document::{
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
 };
-use tenure_pipeline::{connectors::Connectors, world::World};
+use tenure_pipeline::connectors::Connectors;
 use tenure_store::Store;
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};

@@ -3,10 +3,10 @@
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{Either, FusedFuture as _, FutureExt as _, select};
+use tenure_connector::world::World;
 use tenure_control::{cluster_state::ClusterState, mirror::Absorb, store_entry::Node};
 use tenure_document::id::NodeName;
 use tenure_flow_rules::shutdown::ShutdownDeadline;
-use tenure_pipeline::world::World;
 use tenure_store::Store;
 
 use super::{coordinator::CoordinatorHandle, courier::KnownNodes, critical_task::Process, node::NodeHandle};

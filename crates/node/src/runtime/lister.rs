@@ -8,6 +8,7 @@ use std::{
 use regex::Regex;
 use serde::Serialize;
 use serde_json::value::RawValue;
+use tenure_connector::{row_reader::RowReader, world::World};
 use tenure_control::{
     catalog::{Listing, split::divide},
     cluster_state::ClusterState,
@@ -21,7 +22,6 @@ use tenure_document::{
     list::{MAX_LIST_ROWS, RowList},
     load::Template,
 };
-use tenure_pipeline::{row_reader::RowReader, world::World};
 use tenure_system::keyring::Keyring;
 
 /// Timeout for reading all rows from a catalog's source.

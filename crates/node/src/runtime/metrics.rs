@@ -19,11 +19,11 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric, counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
+use tenure_connector::{gauge::Gauge as PipelineGauge, latency::Latencies};
 use tenure_document::{
     flow::{Document, spec::Sink},
     moment::Moment,
 };
-use tenure_pipeline::{gauge::Gauge as PipelineGauge, latency::Latencies};
 
 pub use self::labelled::LabelledFlows;
 use self::{

@@ -9,6 +9,7 @@ mod requests;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_control::{
     fitness::{Needs, SelfCheck, TrackRecord},
     leftovers::discards_backlog,
@@ -26,7 +27,6 @@ use tenure_flow_rules::{
     grant::{ClaimContext, Grant, Validity},
     shutdown::ShutdownDeadline,
 };
-use tenure_pipeline::world::World;
 use tenure_store::{Committed, LeaseId, Renewal, Store, Unavailable};
 use tenure_system::stderr;
 use tokio::sync::{Notify, mpsc, watch};

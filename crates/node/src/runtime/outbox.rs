@@ -11,9 +11,9 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use tenure_connector::world::World;
 use tenure_control::node::CommitResult;
 use tenure_document::id::{FlowId, Revision};
-use tenure_pipeline::world::World;
 use tenure_store::{Committed, Guard, Key, MAX_TXN_OPS, Store, Txn};
 use tokio::sync::mpsc;
 

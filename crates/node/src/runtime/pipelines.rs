@@ -10,6 +10,11 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
+use tenure_connector::{
+    gauge::{Gauge, PipelinePhase},
+    stop::{Stop, StopSignal},
+    world::World,
+};
 use tenure_control::node::Input;
 use tenure_document::{
     flow::{Reason, Spec, reason::Code},
@@ -18,12 +23,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::{grant::Grant, supervisor::Exit};
-use tenure_pipeline::{
-    connectors::Connectors,
-    gauge::{Gauge, PipelinePhase},
-    stop::{Stop, StopSignal},
-    world::World,
-};
+use tenure_pipeline::connectors::Connectors;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 

@@ -12,6 +12,10 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use tenure_connector::{
+    source::{ROTATION_TIMEOUT, RefreshTokenStore, RotationOutcome, TokenRotation},
+    world::World,
+};
 use tenure_control::{
     cluster_state::Stored,
     store_entry::{Assignment, Desired, Flow, Node, Purpose, RefreshTokens, StoredRefreshToken},
@@ -24,10 +28,6 @@ use tenure_document::{
     },
     id::{FlowId, NodeName},
     token::Holder,
-};
-use tenure_pipeline::{
-    source::{ROTATION_TIMEOUT, RefreshTokenStore, RotationOutcome, TokenRotation},
-    world::World,
 };
 use tenure_store::{Store, Txn};
 use tenure_system::keyring;

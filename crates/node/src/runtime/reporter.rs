@@ -19,13 +19,14 @@ use std::{
     time::Duration,
 };
 
+use tenure_connector::gauge::Gauge;
 use tenure_control::{flow_status::memory::HolderFacts, node::Local, placement::measured::ProcessorTime};
 use tenure_document::{
     flow::{Document, Reason},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
 };
-use tenure_pipeline::{backlog::NodeBacklogs, gauge::Gauge, pipeline::WarmTotals};
+use tenure_pipeline::{backlog::NodeBacklogs, pipeline::WarmTotals};
 
 pub use self::memory::EndedRun;
 use self::{

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_control::{cluster_state::Fact, mirror::WatchEvent};
 use tenure_document::id::NodeName;
-use tenure_pipeline::world::World;
 
 use super::watcher::Watcher;
 use crate::records::decode_watch::watch_event;

@@ -2,6 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use tenure_connector::{
+    sink::{archive::Archive, ledger::LedgerError},
+    world::World,
+};
 use tenure_control::flow_status::sink_watch::{KNOWN_LOSS_WINDOW, KnownLoss, SinkFindings};
 use tenure_document::{
     flow::{Document, Reason},
@@ -9,13 +13,7 @@ use tenure_document::{
     sharing::Shared,
 };
 use tenure_flow_rules::gap::{AcknowledgedLoss, Gap, without_recounts};
-use tenure_pipeline::{
-    backlog::Backlogs,
-    connectors::Connectors,
-    pipeline::LiveFeeds,
-    sink::{archive::Archive, ledger::LedgerError},
-    world::World,
-};
+use tenure_pipeline::{backlog::Backlogs, connectors::Connectors, pipeline::LiveFeeds};
 use tokio::sync::oneshot;
 use tracing::debug;
 

@@ -10,8 +10,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
+use tenure_connector::world::World;
 use tenure_document::moment::Moment;
-use tenure_pipeline::world::World;
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
 
 use super::{

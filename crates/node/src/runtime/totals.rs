@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use tenure_pipeline::gauge::Gauge;
+use tenure_connector::gauge::Gauge;
 
 /// Totals over all pipelines that this node has run since it started.
 #[derive(Clone, Copy, Default, Debug)]

@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
+use tenure_connector::world::World;
 use tenure_document::moment::Moment;
-use tenure_pipeline::world::World;
 
 /// How often the data threads record a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);

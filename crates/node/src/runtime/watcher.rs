@@ -2,13 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tenure_connector::world::World;
 use tenure_control::{
     cluster_state::Fact,
     mirror::WatchEvent,
     session::{STALL_TIMEOUT, StallDetector},
 };
 use tenure_document::id::Revision;
-use tenure_pipeline::world::World;
 use tenure_store::{Change, Key, Store, Watch};
 use tokio::sync::{mpsc, watch};
 use tracing::warn;

@@ -4,6 +4,15 @@ use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, future::select};
 use tenure_codec::{decoder::compare_positions, record::Position};
+use tenure_connector::{
+    gauge::Gauge,
+    sink::{
+        archive::{Archive, StoredGaps},
+        ledger::Ledger,
+    },
+    source::Opener,
+    world::World,
+};
 use tenure_document::{
     flow::{Spec, reason::Code},
     moment::Moment,
@@ -21,15 +30,6 @@ use super::{
     BackfillLink, HistoryPage,
     link::{WriterLink, link},
     read_page,
-};
-use crate::{
-    gauge::Gauge,
-    sink::{
-        archive::{Archive, StoredGaps},
-        ledger::Ledger,
-    },
-    source::Opener,
-    world::World,
 };
 
 /// How often the filler checks whether the ledger has written the flow's events.

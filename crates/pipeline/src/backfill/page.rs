@@ -6,14 +6,14 @@ use tenure_codec::{
     decoder::{Arrival, Decoded, Decoder, SelectedRange, sample, time_of},
     record::{Batch, Cell},
 };
-use tenure_document::flow::{Reason, Spec, reason::Code, spec::GapValue};
-use tenure_flow_rules::backfill::PageRequest;
-
-use crate::{
-    entries::{FeedEntry, split},
+use tenure_connector::{
     source::{Opener, SourceSecrets, sealed_records},
     world::World,
 };
+use tenure_document::flow::{Reason, Spec, reason::Code, spec::GapValue};
+use tenure_flow_rules::backfill::PageRequest;
+
+use crate::entries::{FeedEntry, split};
 
 /// Maximum size of a page, which is held in memory until it is committed.
 const MAX_PAGE_BYTES: usize = 32 * 1024 * 1024;

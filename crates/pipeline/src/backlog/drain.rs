@@ -5,6 +5,7 @@ use std::{ops::Range, sync::atomic::Ordering, task::Context, time::Duration};
 use crc32c::crc32c;
 use futures_util::future::BoxFuture;
 use tenure_codec::{decoder::ConnectionMerge, prefetch::prefetch, record::Position};
+use tenure_connector::{gauge::Gauge, sink::Claimed};
 use tenure_document::{
     flow::{Spec, spec::DatabaseAddress},
     moment::Moment,
@@ -23,7 +24,6 @@ use super::{
     stored::{BatchCounts, Bookmark, Offset, ScopedPosition, StretchKey, Submitted},
     stretch::{Found, Stretch},
 };
-use crate::{gauge::Gauge, sink::Claimed};
 
 /// Takes entries from a backlog under one claim. Once a later writer has replaced it, its methods do nothing.
 pub(crate) struct Drain {

@@ -30,6 +30,7 @@ mod stretch;
 
 use std::sync::Arc;
 
+use tenure_connector::world::World;
 use tenure_document::moment::Rng;
 
 pub(crate) use self::{
@@ -46,10 +47,7 @@ pub use self::{
     parcel::{Parcel, ParcelRefusal},
     status::NodeBacklogs,
 };
-use crate::{
-    spool::{SpoolDisk, log::SpoolLog},
-    world::World,
-};
+use crate::spool::{SpoolDisk, log::SpoolLog};
 
 /// The default for [`BacklogSettings::memory_limit`].
 pub const MAX_BACKLOG_MEMORY_BYTES: u64 = 64 * 1024 * 1024;

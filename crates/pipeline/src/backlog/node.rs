@@ -10,6 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_document::{flow::Spec, id::FlowId, moment::Rng};
 use tenure_flow_rules::{
     backlog::{BacklogStatus, PauseDetector, doubtful_until},
@@ -27,12 +28,9 @@ use super::{
     stored::{Offset, RecordHead, StretchKey},
     stretch::BlockMemory,
 };
-use crate::{
-    spool::{
-        SpoolDisk, format,
-        log::{in_time, read_with_retries},
-    },
-    world::World,
+use crate::spool::{
+    SpoolDisk, format,
+    log::{in_time, read_with_retries},
 };
 
 /// Adopted entries use up the room for backlogs only beyond this size, which is also the limit for all windows.

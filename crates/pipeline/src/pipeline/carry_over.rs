@@ -4,10 +4,9 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use tenure_codec::{decoder::Repeats, record::Position};
+use tenure_connector::sink::Claimed;
 use tenure_document::{flow::Spec, id::FlowId, moment::Moment};
 use tenure_flow_rules::{attempts::NextRequest, grant::Grant, vitals::DataMonitor};
-
-use crate::sink::Claimed;
 
 /// How long a stopped flow's state is kept for reuse. A flow that has not restarted by then is assumed to have been
 /// removed or moved to another node.

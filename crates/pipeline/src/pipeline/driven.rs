@@ -3,14 +3,14 @@
 use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll};
 
 use futures_util::future::select;
-use tenure_flow_rules::supervisor::Exit;
-
-use super::{Parts, run};
-use crate::{
+use tenure_connector::{
     sink::driver::{DrivenFlow, FlowDriver, lease_unconfirmed},
     stop::StopSignal,
     world::validity_ended,
 };
+use tenure_flow_rules::supervisor::Exit;
+
+use super::{Parts, run};
 
 /// Runs `driver` until it ends, the flow is asked to stop, or the node's session may have expired.
 pub(crate) async fn drive(driver: Arc<dyn FlowDriver>, parts: Parts) -> Exit {

@@ -10,11 +10,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tenure_connector::sink::commits::Commits;
 use tenure_document::id::FlowId;
 use tenure_flow_rules::file_pace::BufferUse;
 
 use super::carry_over::CarryOvers;
-use crate::sink::commits::Commits;
 
 /// Maximum total bytes of records that the flows of a node may buffer. Encoded copies of the records double the real
 /// memory use. Each flow also has a much smaller limit of its own, so this total only matters when many flows wait for

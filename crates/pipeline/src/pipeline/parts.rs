@@ -3,12 +3,7 @@
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
 use futures_util::FutureExt as _;
-use tenure_document::flow::Spec;
-use tenure_flow_rules::{grant::Grant, supervisor::Exit};
-use tenure_system::keyring::Keyring;
-
-use super::memory::MemoryBudget;
-use crate::{
+use tenure_connector::{
     gauge::{Gauge, OnPhase, PipelinePhase},
     loss::LossReport,
     sink::{FlowSink, driver::lease_unconfirmed},
@@ -16,6 +11,11 @@ use crate::{
     stop::StopSignal,
     world::World,
 };
+use tenure_document::flow::Spec;
+use tenure_flow_rules::{grant::Grant, supervisor::Exit};
+use tenure_system::keyring::Keyring;
+
+use super::memory::MemoryBudget;
 
 /// Everything that a pipeline needs to run.
 #[derive(Clone)]

@@ -1,8 +1,17 @@
-//! Repairs a sink that has lost batches or the flow's fence. See [`crate::sink::commits`].
+//! Repairs a sink that has lost batches or the flow's fence. See [`tenure_connector::sink::commits`].
 
 use std::{sync::Arc, time::Duration};
 
 use tenure_codec::record::{Batch, Position};
+use tenure_connector::{
+    sink::{
+        Claimed, Written,
+        commits::{FlowCommits, Rewind},
+        driver::lease_unconfirmed,
+        ledger::LedgerError,
+    },
+    stop::Stop,
+};
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::{
     gap::{GapEvent, LossCause, LostCommits, RecordLoss},
@@ -12,15 +21,6 @@ use tenure_flow_rules::{
 use tracing::warn;
 
 use super::{Parts, seek, wait_for_ledger};
-use crate::{
-    sink::{
-        Claimed, Written,
-        commits::{FlowCommits, Rewind},
-        driver::lease_unconfirmed,
-        ledger::LedgerError,
-    },
-    stop::Stop,
-};
 
 /// How long a stopping flow continues, because no other node has the batches. The rest of the time until the pipeline is
 /// aborted is for the gap ledger.

@@ -8,6 +8,7 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::prefetch::prefetch;
+use tenure_connector::{sink::driver::lease_unconfirmed, stop::Stop};
 use tenure_document::flow::OnLeaseLoss;
 use tenure_flow_rules::supervisor::Exit;
 
@@ -17,7 +18,6 @@ use super::{
     repair::report_rewritten,
     writer::Writer,
 };
-use crate::{sink::driver::lease_unconfirmed, stop::Stop};
 
 /// Maximum number of steps that a pipeline takes before it yields to other tasks.
 const MAX_STEPS_PER_POLL: usize = 16;

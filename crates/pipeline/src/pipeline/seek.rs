@@ -3,10 +3,10 @@
 use std::{pin::pin, sync::atomic::Ordering};
 
 use tenure_codec::record::{Batch, Position};
+use tenure_connector::sink::{Claimed, Written, driver::lease_unconfirmed};
 use tenure_flow_rules::supervisor::Exit;
 
 use super::Parts;
-use crate::sink::{Claimed, Written, driver::lease_unconfirmed};
 
 /// Puts the requested position in place of the stored one, which the claim has discarded. If the claim did return a
 /// position, an earlier run has already carried out the seek.

@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use tenure_connector::{
+    gauge::PipelinePhase,
+    sink::{ClaimError, Claimed, commits::FlowCommits},
+    source::SourceSecrets,
+};
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::{attempts::NextRequest, backlog::is_live, grant::ClaimContext, supervisor::Exit};
 
@@ -13,12 +18,7 @@ use super::{
     seek,
     writer::{Requested, Start, Writer},
 };
-use crate::{
-    backlog::{Drain, HeldBacklog},
-    gauge::PipelinePhase,
-    sink::{ClaimError, Claimed, commits::FlowCommits},
-    source::SourceSecrets,
-};
+use crate::backlog::{Drain, HeldBacklog};
 
 /// The result of a claim, and the flow's commits if its sink can lose them.
 type Claim = (Claimed, Option<Arc<FlowCommits>>);

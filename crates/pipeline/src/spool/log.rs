@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_document::moment::Rng;
 use tracing::warn;
 
 use super::{SegmentId, SpoolDisk, SpoolRange, format};
-use crate::world::World;
 
 /// A disk that does not respond within this time counts as failed, so that it cannot hold up the flows.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);

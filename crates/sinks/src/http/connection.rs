@@ -21,10 +21,10 @@ use std::{
 use bytes::Bytes;
 use hyper::{Request, body::Body, http::response::Parts};
 use rustix::net::sockopt;
+use tenure_connector::world::World;
 use tenure_document::{flow::Reason, moment::Moment};
 use tenure_flow_rules::grant::Validity;
 use tenure_net::http::{self, Destination, HttpClient, Route};
-use tenure_pipeline::world::World;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,

@@ -8,9 +8,9 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use hyper::HeaderMap;
+use tenure_connector::{gauge::PipelinePhase, sink::driver::DrivenFlow};
 use tenure_document::flow::Reason;
 use tenure_net::download::Download;
-use tenure_pipeline::{gauge::PipelinePhase, sink::driver::DrivenFlow};
 
 use super::body_file::BodyFiles;
 

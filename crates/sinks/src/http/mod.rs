@@ -1,4 +1,4 @@
-//! The connections of the `http` sink. [`tenure_pipeline::push`] decides what is sent, and when it is sent again.
+//! The connections of the `http` sink. [`tenure_connector::push`] decides what is sent, and when it is sent again.
 
 mod body_file;
 mod connection;

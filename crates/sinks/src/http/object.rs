@@ -17,10 +17,10 @@ use object_store::{
     path::Path,
 };
 use tenure_aws::{Credentials, s3::external};
+use tenure_connector::{gauge::PipelinePhase, sink::driver::DrivenFlow, source::OPEN_TIMEOUT, world::World};
 use tenure_document::flow::{Reason, reason::Code, spec::S3Write};
 use tenure_flow_rules::grant::Validity;
 use tenure_net::{download::Download, http::take_destination};
-use tenure_pipeline::{gauge::PipelinePhase, sink::driver::DrivenFlow, source::OPEN_TIMEOUT, world::World};
 use tenure_system::secret;
 
 use super::{

@@ -6,6 +6,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::{HeaderMap, Method, Request, Uri, body::Body, header::RETRY_AFTER, http::response::Parts};
+use tenure_connector::{
+    push::{NotAccepted, Receiver},
+    world::World,
+};
 use tenure_document::flow::{
     Reason,
     reason::Code,
@@ -17,10 +21,6 @@ use tenure_net::{
     http::{Destination, HttpClient, Route, basic_auth, header_map, method, take_destination},
     proxy::Proxy,
     reach::Reach,
-};
-use tenure_pipeline::{
-    push::{NotAccepted, Receiver},
-    world::World,
 };
 use tenure_system::secret;
 

@@ -17,14 +17,14 @@ use hyper::{
     body::{Body, Frame, SizeHint},
     header::{CONNECTION, CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING},
 };
-use tenure_document::flow::{Reason, reason::Code};
-use tenure_flow_rules::supervisor::{Exit, HEALTHY_THRESHOLD};
-use tenure_net::download::Download;
-use tenure_pipeline::{
+use tenure_connector::{
     gauge::PipelinePhase,
     sink::driver::{DrivenFlow, FlowDriver, lease_unconfirmed},
     source::OPEN_TIMEOUT,
 };
+use tenure_document::flow::{Reason, reason::Code};
+use tenure_flow_rules::supervisor::{Exit, HEALTHY_THRESHOLD};
+use tenure_net::download::Download;
 
 use super::{
     body_file::BodyFiles,

@@ -17,14 +17,14 @@ use tenure_codec::{
     record::{Rejected, RejectedId, RejectionStage, StoredDetails},
     stored_error::NOT_WAITING_PREFIXES,
 };
+use tenure_connector::sink::{
+    archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
+    ledger::LedgerError,
+};
 use tenure_document::{
     flow::{Reason, Spec, reason::Code, spec::Column},
     id::FlowId,
     token::Token,
-};
-use tenure_pipeline::sink::{
-    archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
-    ledger::LedgerError,
 };
 
 use super::{

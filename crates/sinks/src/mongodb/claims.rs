@@ -11,16 +11,16 @@ use mongodb::{
     bson::{Bson, Document, doc},
     error::Error,
 };
+use tenure_connector::{
+    committer::RETRY_TIMEOUT,
+    sink::{ClaimError, Claimed, ledger::Ledger},
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
 };
 use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
-use tenure_pipeline::{
-    committer::RETRY_TIMEOUT,
-    sink::{ClaimError, Claimed, ledger::Ledger},
-};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 

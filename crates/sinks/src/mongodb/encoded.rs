@@ -6,8 +6,8 @@ use std::sync::Arc;
 use mongodb::bson::{Bson, Document, RawBson, RawDocumentBuf, doc, rawdoc};
 use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Cell, Row, Rows, routing::TableCells};
+use tenure_connector::committer::{RejectedRow, Target};
 use tenure_document::flow::spec::{MongoDbSink, OnConflict};
-use tenure_pipeline::committer::{RejectedRow, Target};
 
 use super::{
     collections::UniqueKey,

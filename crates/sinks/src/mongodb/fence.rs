@@ -19,6 +19,10 @@ use mongodb::{
     error::Error,
 };
 use tenure_codec::record::{Position, PositionTag};
+use tenure_connector::{
+    committer::{Nonce, StoredFence, Submission},
+    sink::{ClaimError, Claimed},
+};
 use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
@@ -27,10 +31,6 @@ use tenure_flow_rules::{
     gap::{FenceBefore, SinkTime},
     grant::Grant,
     scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
-};
-use tenure_pipeline::{
-    committer::{Nonce, StoredFence, Submission},
-    sink::{ClaimError, Claimed},
 };
 
 use super::{

@@ -8,9 +8,9 @@ use mongodb::{
     bson::{DateTime, Document, doc},
     error::Error,
 };
+use tenure_connector::sink::{archive::StoredGaps, ledger::LedgerError};
 use tenure_document::id::FlowId;
 use tenure_flow_rules::gap::{Gap, GapKey, GapKind, GapRecords, SinkTime};
-use tenure_pipeline::sink::{archive::StoredGaps, ledger::LedgerError};
 
 use super::{
     address::MongoDbClient,
@@ -57,7 +57,7 @@ pub(super) async fn first_of_each(database: &Database, flows: &[&str], direction
     Ok(groups.iter().filter_map(|group| group.get_document("gap").ok().cloned()).collect())
 }
 
-/// Reads the gaps for [`Archive::gaps`](tenure_pipeline::sink::archive::Archive::gaps).
+/// Reads the gaps for [`Archive::gaps`](tenure_connector::sink::archive::Archive::gaps).
 pub(super) async fn recent(
     database: &Database,
     flows: &[FlowId],

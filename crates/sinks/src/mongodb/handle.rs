@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
+use tenure_connector::sink::{ClaimError, Claimed, Pacing, PendingWrite, archive::Archive, ledger::Ledger};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, Pacing, PendingWrite, archive::Archive, ledger::Ledger};
 use tokio::sync::oneshot;
 
 use super::{

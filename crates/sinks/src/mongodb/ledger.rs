@@ -8,9 +8,9 @@ use mongodb::{
     bson::{Bson, Document, doc},
     error::Error,
 };
+use tenure_connector::sink::ledger::{GapTable, LedgerError};
 use tenure_document::id::FlowId;
 use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
-use tenure_pipeline::sink::ledger::{GapTable, LedgerError};
 
 use super::{
     collections::first_batch,

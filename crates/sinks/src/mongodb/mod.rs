@@ -32,6 +32,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Cell;
+use tenure_connector::{
+    committer_task::Group,
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
+    world::World,
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -41,11 +46,6 @@ use tenure_document::{
     id::FlowId,
 };
 use tenure_net::reach::Reach;
-use tenure_pipeline::{
-    committer_task::Group,
-    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
-    world::World,
-};
 use tokio::sync::mpsc;
 
 use self::{
@@ -109,7 +109,7 @@ impl MongoDbHub {
             shared,
             claims,
             ledger,
-            group: Group::start(world, tenure_pipeline::sink::nonce_rng(), vec![writer], results),
+            group: Group::start(world, tenure_connector::sink::nonce_rng(), vec![writer], results),
         }
     }
 }

@@ -10,8 +10,8 @@ use mongodb::{
 use tenure_codec::record::{
     MAX_REJECTED_BYTES, MAX_REJECTED_BYTES_PER_FLOW, MAX_REJECTED_PER_FLOW, MAX_VALID_REJECTED_BYTES, Rejected,
 };
+use tenure_connector::committer::{Member, Submission};
 use tenure_document::token::Token;
-use tenure_pipeline::committer::{Member, Submission};
 use tracing::warn;
 
 use super::{

@@ -11,9 +11,9 @@ use mongodb::{
     bson::{Bson, doc},
 };
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::reach::Reach;
-use tenure_pipeline::world::World;
 use tokio::sync::OnceCell;
 
 use super::{

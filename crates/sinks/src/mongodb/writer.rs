@@ -7,11 +7,11 @@ use mongodb::{
     bson::{Document, doc},
     error::Error,
 };
-use tenure_document::{flow::reason::Code, id::FlowId};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{Deadlines, Fault, Member, Nonce, RowRejection, Target, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand, cancelled},
 };
+use tenure_document::{flow::reason::Code, id::FlowId};
 use tokio::sync::mpsc;
 
 use super::{

@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
+use tenure_connector::sink::{
+    archive::{Archive, DailyUsage, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck},
+    ledger::LedgerError,
+};
 use tenure_document::{
     flow::{Reason, Spec},
     id::FlowId,
     token::Token,
-};
-use tenure_pipeline::sink::{
-    archive::{Archive, DailyUsage, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck},
-    ledger::LedgerError,
 };
 
 use super::{

@@ -7,12 +7,12 @@ use std::{
 };
 
 use tenure_codec::record::{Position, PositionTag};
-use tenure_document::{id::FlowId, moment::Moment};
-use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::RETRY_TIMEOUT,
     sink::{ClaimError, Claimed, ledger::Ledger},
 };
+use tenure_document::{id::FlowId, moment::Moment};
+use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{

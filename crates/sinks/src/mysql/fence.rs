@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tenure_connector::committer::{Member, Nonce, StoredFence};
 use tenure_document::{id::FlowId, token::Holder};
 use tenure_flow_rules::{
     gap::{FenceBefore, SinkTime},
     grant::Grant,
     scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
 };
-use tenure_pipeline::committer::{Member, Nonce, StoredFence};
 use tracing::{info, warn};
 
 use super::{

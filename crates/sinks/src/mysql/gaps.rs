@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tenure_document::id::FlowId;
-use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
-use tenure_pipeline::sink::{
+use tenure_connector::sink::{
     archive::StoredGaps,
     ledger::{GapTable, LedgerError},
 };
+use tenure_document::id::FlowId;
+use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
 
 use super::{
     error::{SqlError, or_empty},
@@ -57,7 +57,7 @@ pub(super) fn ledger_error(pool: &Pool, error: SqlError) -> LedgerError {
     LedgerError::Unavailable(format!("{cause}; see docs/sinks/mysql.md for the required privileges"))
 }
 
-/// Reads the gaps for [`Archive::gaps`](tenure_pipeline::sink::archive::Archive::gaps).
+/// Reads the gaps for [`Archive::gaps`](tenure_connector::sink::archive::Archive::gaps).
 pub(super) async fn recent(
     pool: &Pool,
     flows: &[FlowId],

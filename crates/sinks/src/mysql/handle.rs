@@ -9,16 +9,16 @@ use std::{
 };
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
+use tenure_connector::{
+    committer::RETRY_TIMEOUT,
+    sink::{ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger},
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
 };
 use tenure_flow_rules::grant::{Grant, Permit, Validity};
-use tenure_pipeline::{
-    committer::RETRY_TIMEOUT,
-    sink::{ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger},
-};
 use tokio::sync::oneshot;
 
 use super::{

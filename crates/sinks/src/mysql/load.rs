@@ -5,12 +5,12 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use tenure_document::{flow::reason::Code, moment::Moment};
-use tenure_flow_rules::grant::Permit;
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{Submission, Target},
     sink::{PendingWrite, Written},
 };
+use tenure_document::{flow::reason::Code, moment::Moment};
+use tenure_flow_rules::grant::Permit;
 
 use super::{handle::MySqlTable, table::Shape};
 use crate::{load::OwnLoad, repeat_key::RepeatKey};

@@ -31,6 +31,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Cell;
+use tenure_connector::{
+    committer_task::{Group, ToWriter},
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -39,10 +43,6 @@ use tenure_document::{
         spec::{Column, Sink},
     },
     id::FlowId,
-};
-use tenure_pipeline::{
-    committer_task::{Group, ToWriter},
-    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
 };
 use tokio::sync::mpsc;
 
@@ -92,7 +92,7 @@ impl DatabaseKind for MySqlSinks {
         };
         let group = Group::start(
             Arc::clone(&world),
-            tenure_pipeline::sink::nonce_rng(),
+            tenure_connector::sink::nonce_rng(),
             (0..WRITERS).map(start_writer).collect(),
             results,
         );

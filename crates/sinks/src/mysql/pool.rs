@@ -10,8 +10,8 @@ use std::{
 
 use mysql_async::prelude::Queryable as _;
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::world::World;
 use tokio::sync::Semaphore;
 
 use super::{

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, Rejected};
-use tenure_pipeline::committer::{Member, RejectedRow};
+use tenure_connector::committer::{Member, RejectedRow};
 use tracing::warn;
 
 use super::{

@@ -138,7 +138,7 @@ impl Session {
             }
             connection => connection?,
         };
-        let id = SessionId { host, connection: 0, lock: tenure_pipeline::sink::nonce_rng().next_u64() };
+        let id = SessionId { host, connection: 0, lock: tenure_connector::sink::nonce_rng().next_u64() };
         let mut session = Session {
             connection,
             id,

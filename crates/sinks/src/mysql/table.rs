@@ -11,8 +11,8 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_codec::record::Row;
+use tenure_connector::{committer::Target, sink::ledger::Ledger};
 use tenure_document::flow::spec::{MySqlSink, OnConflict};
-use tenure_pipeline::{committer::Target, sink::ledger::Ledger};
 
 use super::{
     column::StoredColumn,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::join;
-use tenure_pipeline::committer::{Deadlines, Member, Nonce, RejectedRow, Ticket};
+use tenure_connector::committer::{Deadlines, Member, Nonce, RejectedRow, Ticket};
 
 use super::{
     error::{ErrorClass, NO_SUCH_TABLE, NULL_NOT_ALLOWED, SqlError},

@@ -1,6 +1,6 @@
 //! The table `tenure_usage` in MySQL. See [`crate::usage_log`].
 
-use tenure_pipeline::sink::{archive::DailyUsage, nonce_rng};
+use tenure_connector::sink::{archive::DailyUsage, nonce_rng};
 use tracing::debug;
 
 use super::{

@@ -5,11 +5,11 @@ use std::{
     time::Duration,
 };
 
-use tenure_document::id::FlowId;
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{Deadlines, Fault, Member, Nonce, RowRejection, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand, cancelled},
 };
+use tenure_document::id::FlowId;
 use tokio::sync::mpsc;
 
 use super::{
@@ -32,7 +32,7 @@ pub(super) async fn run(
     mut commands: mpsc::UnboundedReceiver<WriterCommand<Load>>,
     results: ResultSender,
 ) {
-    let mut rng = tenure_pipeline::sink::nonce_rng();
+    let mut rng = tenure_connector::sink::nonce_rng();
     while let Some(command) = commands.recv().await {
         let WriterCommand::Do(batch, work) = command else { continue };
         let result = tokio::select! {

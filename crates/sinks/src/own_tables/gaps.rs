@@ -70,7 +70,7 @@ pub(crate) fn read(row: &impl OwnRow) -> Option<Gap> {
     Some(gap.with_stored_progress())
 }
 
-/// Sorts gaps as [`StoredGaps`](tenure_pipeline::sink::archive::StoredGaps) requires.
+/// Sorts gaps as [`StoredGaps`](tenure_connector::sink::archive::StoredGaps) requires.
 pub(crate) fn sorted(mut gaps: Vec<Gap>) -> Vec<Gap> {
     gaps.sort_by(|a, b| (&a.flow, a.key).cmp(&(&b.flow, b.key)));
     gaps

@@ -7,8 +7,8 @@ use tenure_codec::{
     record::{Rejected, RejectedId, RejectionStage, Rows, StoredDetails, tap::Tap, text::readable},
     stored_error::{NOT_WAITING_PREFIXES, row_error},
 };
+use tenure_connector::{committer::RejectedRow, sink::archive::StoredRejected};
 use tenure_document::{id::FlowId, token::Token};
-use tenure_pipeline::{committer::RejectedRow, sink::archive::StoredRejected};
 
 use super::{OwnRow, SelectTime, saturated};
 
@@ -76,7 +76,7 @@ fn record_count(integer: &str, has_details: bool) -> String {
     format!("count(*) + CAST(coalesce({sum}, 0) AS {integer})")
 }
 
-/// Returns the query for [`Archive::count_rejected`](tenure_pipeline::sink::archive::Archive::count_rejected). `flow`
+/// Returns the query for [`Archive::count_rejected`](tenure_connector::sink::archive::Archive::count_rejected). `flow`
 /// is an SQL expression.
 pub(crate) fn count_query(flow: &str, through: Option<Token>, integer: &str, has_details: bool) -> String {
     let tokens = through.map(|Token { lineage, epoch, attempt }| {

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use tenure_pipeline::committer::{Nonce, Submission};
+use tenure_connector::committer::{Nonce, Submission};
 use tokio_postgres::SimpleQueryMessage;
 
 use super::{array, encoded::Encoded, sql};

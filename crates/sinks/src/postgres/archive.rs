@@ -3,12 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_document::{
-    flow::{Reason, Spec},
-    id::FlowId,
-    token::Token,
-};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::MAX_TABLES,
     sink::{
         archive::{
@@ -16,6 +11,11 @@ use tenure_pipeline::{
         },
         ledger::LedgerError,
     },
+};
+use tenure_document::{
+    flow::{Reason, Spec},
+    id::FlowId,
+    token::Token,
 };
 use tenure_postgres::{
     error::error_message,

@@ -13,6 +13,11 @@ use std::{
 };
 
 use tenure_codec::record::{Position, PositionTag};
+use tenure_connector::{
+    committer::{MAX_TABLES, RETRY_TIMEOUT},
+    sink::{ClaimError, Claimed, ledger::Ledger},
+    world::World,
+};
 use tenure_document::{
     flow::{Reason, reason::Code, spec::CommitLayout},
     id::FlowId,
@@ -20,11 +25,6 @@ use tenure_document::{
     sharing,
 };
 use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
-use tenure_pipeline::{
-    committer::{MAX_TABLES, RETRY_TIMEOUT},
-    sink::{ClaimError, Claimed, ledger::Ledger},
-    world::World,
-};
 use tenure_postgres::{
     error::error_message,
     sqlstate::{ErrorClass, error_class},
@@ -492,7 +492,7 @@ fn claims(batch: Vec<Ready>) -> Vec<Claim> {
 struct Outcome {
     /// The successful claims, each with its fence as it was before the claim.
     claimed: BTreeMap<FlowId, (Claimed, Option<FenceBefore>)>,
-    higher: BTreeMap<FlowId, tenure_pipeline::committer::StoredFence>,
+    higher: BTreeMap<FlowId, tenure_connector::committer::StoredFence>,
 }
 
 /// Runs the claim statement, then reads the fences of the flows that it could not claim.

@@ -32,7 +32,7 @@ pub(super) struct TableSpec {
     pub(super) key: Arc<str>,
     pub(super) name: Box<str>,
     /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
-    /// read from. See [`tenure_pipeline::sink::position_scope`].
+    /// read from. See [`tenure_connector::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) quoted: String,
     pub(super) columns: Vec<Box<str>>,

@@ -9,11 +9,11 @@ use std::{
 use bytes::Bytes;
 use smallvec::SmallVec;
 use tenure_codec::record::{Batch, Cell, OpenRows, Row, RowBytes, Rows, routing::TableCells};
-use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{BatchPart, RejectedRow, Submission, Target},
     sink::{PendingWrite, Written},
 };
+use tenure_document::flow::{Reason, reason::Code};
 
 use super::{
     encode,

@@ -4,12 +4,12 @@ mod switch;
 
 use std::collections::BTreeMap;
 
+use tenure_connector::committer::{Nonce, StoredFence};
 use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
 };
 use tenure_flow_rules::{gap::FenceBefore, grant::Grant};
-use tenure_pipeline::committer::{Nonce, StoredFence};
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
 pub(super) use self::switch::switch_scopes;

@@ -4,12 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_document::{flow::Reason, id::FlowId};
-use tenure_flow_rules::gap::{Gap, SinkTime};
-use tenure_pipeline::{
+use tenure_connector::{
     sink::ledger::{GapTable, LedgerError},
     world::World,
 };
+use tenure_document::{flow::Reason, id::FlowId};
+use tenure_flow_rules::gap::{Gap, SinkTime};
 use tokio::sync::{mpsc, oneshot};
 use tracing::debug;
 

@@ -4,9 +4,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use tenure_connector::sink::ledger::LedgerError;
 use tenure_document::id::FlowId;
 use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
-use tenure_pipeline::sink::ledger::LedgerError;
 use tenure_postgres::{
     error::error_message,
     sqlstate::{ErrorClass, error_class},

@@ -12,15 +12,15 @@ use futures_util::{TryFutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tenure_codec::record::Batch;
+use tenure_connector::{
+    committer::Submission,
+    sink::{ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger},
+};
 use tenure_document::{
     flow::{Reason, Spec, reason::Code, spec::CommitLayout},
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::{
-    committer::Submission,
-    sink::{ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger},
-};
 use tokio::sync::oneshot;
 
 use super::{

@@ -59,6 +59,10 @@ use std::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::{record::Cell, timestamp};
+use tenure_connector::{
+    committer_task::{Group, ToWriter},
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -66,10 +70,6 @@ use tenure_document::{
     },
     id::FlowId,
     sharing::Pool,
-};
-use tenure_pipeline::{
-    committer_task::{Group, ToWriter},
-    sink::{FenceState, FlowSink, Hub, ledger::Ledger, position_scope},
 };
 pub use tenure_postgres::server::Server;
 use tokio::sync::mpsc;
@@ -154,7 +154,7 @@ impl DatabaseKind for PostgresSinks {
         let ledger = Ledger::new(Box::new(gap_table), Arc::clone(&world));
         let reader = ReadConnection::new(Arc::clone(&shared));
         let column_adder = ColumnAdder::new(shared.clone(), format!("postgres {}", shared.address), Arc::clone(&world));
-        let group = Group::start(world, tenure_pipeline::sink::nonce_rng(), writers, results);
+        let group = Group::start(world, tenure_connector::sink::nonce_rng(), writers, results);
         Ok(Arc::new(PostgresHub {
             shared,
             claims,

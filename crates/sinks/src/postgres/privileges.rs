@@ -1,7 +1,7 @@
 //! Finds the privileges that a role lacks, for a dry run, and prints the SQL that provides them.
 
+use tenure_connector::sink::archive::TableCheck;
 use tenure_document::flow::{Reason, Spec, spec::Sink};
-use tenure_pipeline::sink::archive::TableCheck;
 use tokio_postgres::types::Type;
 
 use super::{

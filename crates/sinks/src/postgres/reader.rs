@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_document::flow::Reason;
-use tenure_pipeline::world::World;
 use tokio::sync::Mutex;
 
 use super::{

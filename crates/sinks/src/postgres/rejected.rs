@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::atomic::Ordering};
 
 use futures_util::future::join_all;
 use tenure_codec::record::MAX_VALID_REJECTED_BYTES;
-use tenure_pipeline::committer::Member;
+use tenure_connector::committer::Member;
 use tokio_postgres::types::Type;
 use tracing::warn;
 

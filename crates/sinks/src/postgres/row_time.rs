@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tenure_pipeline::committer::TABLE_ALLOWANCE_PERIOD;
+use tenure_connector::committer::TABLE_ALLOWANCE_PERIOD;
 
 use super::table::Layout;
 

@@ -5,7 +5,7 @@ use futures_util::{
     SinkExt,
     future::{join3, poll_immediate},
 };
-use tenure_pipeline::committer::Nonce;
+use tenure_connector::committer::Nonce;
 use tokio_postgres::{Statement, types::Type};
 
 use super::{

@@ -12,12 +12,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tenure_connector::{sink::FenceState, world::World};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_net::reach::Reach;
-use tenure_pipeline::{sink::FenceState, world::World};
 use tenure_postgres::address::{Address, LoginError};
 use tokio_postgres::{Row, types::Type};
 use tracing::{info, warn};

@@ -10,8 +10,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tenure_connector::{committer::Target, sink::ledger::Ledger, world::World};
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::{committer::Target, sink::ledger::Ledger, world::World};
 use tokio_postgres::types::Type;
 
 use super::{

@@ -2,8 +2,8 @@
 //!
 //! The table is created apart from Tenure's other tables, because flows must run even if their role may not create it.
 
+use tenure_connector::sink::{archive::DailyUsage, nonce_rng};
 use tenure_document::flow::Reason;
-use tenure_pipeline::sink::{archive::DailyUsage, nonce_rng};
 use tenure_postgres::{
     error::error_message,
     sqlstate::{ErrorClass, error_class},

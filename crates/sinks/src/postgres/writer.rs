@@ -13,14 +13,14 @@ use std::{
 };
 
 use futures_util::future::{join, join_all};
+use tenure_connector::{
+    committer::{BatchId, Deadlines, Fault, Member, Nonce, RowRejection, Target, Ticket, Work, WorkResult},
+    committer_task::{ResultSender, WriterCommand, cancelled},
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
-};
-use tenure_pipeline::{
-    committer::{BatchId, Deadlines, Fault, Member, Nonce, RowRejection, Target, Ticket, Work, WorkResult},
-    committer_task::{ResultSender, WriterCommand, cancelled},
 };
 use tenure_postgres::{
     error::error_message,

@@ -4,14 +4,14 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use tenure_codec::record::RejectionStage;
-use tenure_document::{flow::Reason, id::FlowId, token::Token};
-use tenure_pipeline::{
+use tenure_connector::{
     sink::{
         archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
         ledger::LedgerError,
     },
     world::World,
 };
+use tenure_document::{flow::Reason, id::FlowId, token::Token};
 
 use super::{log::FileLog, rejected, store::ObjectStore};
 

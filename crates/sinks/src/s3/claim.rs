@@ -1,13 +1,13 @@
 //! Raises the fence in a flow's state object.
 
 use bytes::Bytes;
+use tenure_connector::sink::ClaimError::{self, Failed, Higher};
 use tenure_document::flow::{Reason, reason::Code, spec::FileLayout};
 use tenure_flow_rules::{
     files::{FileClaim, FileCommit, FileFormat::FenceInState, StagedFile},
     gap::SinkTime,
     grant::Grant,
 };
-use tenure_pipeline::sink::ClaimError::{self, Failed, Higher};
 
 use super::{handle::FlowFiles, log::FileLog, store::ObjectVersion};
 

@@ -1,12 +1,12 @@
 //! Reports objects that someone else has removed or replaced.
 
+use tenure_connector::loss::LossReport;
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::{
     files::{FileCommit, StagedFile},
     gap::{LossCause, RecordLoss},
     grant::Grant,
 };
-use tenure_pipeline::loss::LossReport;
 use tracing::warn;
 
 use super::handle::FlowFiles;

@@ -16,13 +16,13 @@ use parquet::{
 };
 use serde_json::Value;
 use tenure_codec::record::Rows;
+use tenure_connector::committer::RejectedRow;
 use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{ParquetType, S3Sink},
 };
 use tenure_flow_rules::files::{FileCommit, FileFormat};
-use tenure_pipeline::committer::RejectedRow;
 
 use super::column::{ColumnValues, field, precision};
 use crate::convert::round::{Precision, with_rounded};

@@ -7,15 +7,15 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
+use tenure_connector::sink::{
+    archive::StoredGaps,
+    ledger::{GapTable, LedgerError},
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
-use tenure_pipeline::sink::{
-    archive::StoredGaps,
-    ledger::{GapTable, LedgerError},
-};
 
 use super::{archive::S3Archive, log::FileLog};
 
@@ -35,7 +35,7 @@ impl S3Archive {
         stream::iter(flows).map(read).buffer_unordered(CONCURRENT_FLOWS).boxed()
     }
 
-    /// Reads the gaps for [`Archive::gaps`](tenure_pipeline::sink::archive::Archive::gaps).
+    /// Reads the gaps for [`Archive::gaps`](tenure_connector::sink::archive::Archive::gaps).
     pub(super) async fn recent_gaps(
         self,
         flows: Vec<FlowId>,

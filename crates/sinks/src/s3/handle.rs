@@ -5,6 +5,9 @@ use std::{future::pending, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::record::{Batch, Position, PositionTag};
+use tenure_connector::sink::{
+    ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger, position_scope,
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -18,9 +21,6 @@ use tenure_flow_rules::{
     files::{FileClaim, FileCommit},
     gap::FenceBefore,
     grant::{Grant, Permit, Validity},
-};
-use tenure_pipeline::sink::{
-    ClaimError, Claimed, Pacing, PendingWrite, Written, archive::Archive, ledger::Ledger, position_scope,
 };
 use tokio::{sync::Semaphore, task::spawn_blocking};
 

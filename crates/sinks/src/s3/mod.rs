@@ -24,16 +24,16 @@ use std::{
 use futures_util::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use tenure_codec::record::Cell;
+use tenure_connector::{
+    sink::{FenceState, FlowSink, Hub, ledger::Ledger, nonce_rng},
+    world::World,
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
         spec::{Column, Database, ParquetType, Secret, Sink},
     },
     id::FlowId,
-};
-use tenure_pipeline::{
-    sink::{FenceState, FlowSink, Hub, ledger::Ledger, nonce_rng},
-    world::World,
 };
 use tenure_system::secret;
 use tokio::sync::OnceCell;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use object_store::{ObjectStore as _, PutMode, UpdateVersion};
 use parking_lot::Mutex;
+use tenure_connector::sink::nonce_rng;
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::sink::nonce_rng;
 
 use super::store::{ObjectStore, ObjectVersion};
 

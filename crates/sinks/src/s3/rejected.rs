@@ -6,12 +6,12 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, Rejected, RejectedId, StoredDetails};
+use tenure_connector::sink::archive::StoredRejected;
 use tenure_document::{flow::Reason, token::Token};
 use tenure_flow_rules::{
     files::{FileCommit, RejectedPart},
     gap::SinkTime,
 };
-use tenure_pipeline::sink::archive::StoredRejected;
 
 use super::{log::FileLog, store::to_json};
 

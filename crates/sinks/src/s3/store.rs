@@ -16,12 +16,12 @@ use tenure_aws::{
     Credentials, Provider,
     s3::{S3Bucket, S3Failure, S3Limits, S3Settings, ServerSideEncryption},
 };
+use tenure_connector::committer::RETRY_TIMEOUT;
 use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{S3Checksum, S3Encryption, S3Location},
 };
-use tenure_pipeline::committer::RETRY_TIMEOUT;
 use tenure_system::secret;
 use tokio::{
     sync::Semaphore,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
-use tenure_pipeline::{sink::ClaimError, world::World};
+use tenure_connector::{sink::ClaimError, world::World};
 use tracing::warn;
 
 use super::{

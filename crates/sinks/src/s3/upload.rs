@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use tenure_codec::record::{Batch, PositionTag};
+use tenure_connector::{
+    committer::{all_rejected_reason, too_many_rejected},
+    sink::{Written, nonce_rng},
+};
 use tenure_document::flow::Reason;
 use tenure_flow_rules::{
     files::{CommitCheck, FileCommit, StagedFile},
     gap::SinkTime,
-};
-use tenure_pipeline::{
-    committer::{all_rejected_reason, too_many_rejected},
-    sink::{Written, nonce_rng},
 };
 use tracing::debug;
 

@@ -10,18 +10,18 @@ use std::{future::poll_fn, path::PathBuf, sync::Arc};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hyper::header::CONTENT_LENGTH;
+use tenure_connector::{
+    gauge::PipelinePhase,
+    outlets::{GatewayUsage, Outlets, Piece, ReadRefusal, Reader},
+    sink::driver::{DrivenFlow, FlowDriver},
+    world::World,
+};
 use tenure_document::flow::{
     Reason,
     reason::Code,
     spec::{Codec, Readers, Secret, Serve},
 };
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{
-    gauge::PipelinePhase,
-    outlets::{GatewayUsage, Outlets, Piece, ReadRefusal, Reader},
-    sink::driver::{DrivenFlow, FlowDriver},
-    world::World,
-};
 use tenure_system::secret;
 
 use self::status::Status;

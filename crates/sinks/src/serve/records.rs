@@ -11,15 +11,15 @@ use hyper::{
     header::{CONTENT_TYPE, HeaderValue},
 };
 use tenure_codec::record::{Batch, Position, text::readable};
+use tenure_connector::{
+    gauge::{Gauge, PipelinePhase},
+    outlets::{Piece, Reader},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written, driver::DrivenFlow},
+};
 use tenure_document::flow::{Reason, reason::Code, spec::RecordForm};
 use tenure_flow_rules::{
     grant::{Grant, Permit},
     supervisor::Exit,
-};
-use tenure_pipeline::{
-    gauge::{Gauge, PipelinePhase},
-    outlets::{Piece, Reader},
-    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written, driver::DrivenFlow},
 };
 
 use super::ServeSink;

@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
+use tenure_connector::{outlets::GatewayUsage, world::World};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::{FlowId, NodeName},
     moment::Moment,
 };
-use tenure_pipeline::{outlets::GatewayUsage, world::World};
 use tracing::info;
 
 /// How long the flow shows a source's failure as its reason, unless the source is opened successfully before then. A

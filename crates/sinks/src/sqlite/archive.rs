@@ -10,12 +10,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use rusqlite::{Connection, OpenFlags, Row, ffi, params};
 use tenure_codec::record::RejectedId;
-use tenure_document::{
-    flow::{Reason, Spec, reason::Code},
-    id::FlowId,
-    token::Token,
-};
-use tenure_pipeline::{
+use tenure_connector::{
     sink::{
         archive::{
             Archive, DailyUsage, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected, TableCheck,
@@ -23,6 +18,11 @@ use tenure_pipeline::{
         ledger::LedgerError,
     },
     world::World,
+};
+use tenure_document::{
+    flow::{Reason, Spec, reason::Code},
+    id::FlowId,
+    token::Token,
 };
 
 use super::{

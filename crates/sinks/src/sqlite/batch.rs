@@ -7,13 +7,13 @@ use std::{
 };
 
 use rusqlite::Connection;
+use tenure_connector::{
+    committer::{Fault, Member, Nonce, RejectedRow, RowRejection, Target, WorkResult},
+    sink::ClaimError,
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
-};
-use tenure_pipeline::{
-    committer::{Fault, Member, Nonce, RejectedRow, RowRejection, Target, WorkResult},
-    sink::ClaimError,
 };
 
 use super::{

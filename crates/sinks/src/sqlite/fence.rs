@@ -3,6 +3,10 @@
 
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use tenure_codec::record::{Position, PositionTag};
+use tenure_connector::{
+    committer::{Nonce, StoredFence, Submission},
+    sink::{ClaimError, Claimed},
+};
 use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
@@ -11,10 +15,6 @@ use tenure_flow_rules::{
     gap::FenceBefore,
     grant::Grant,
     scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
-};
-use tenure_pipeline::{
-    committer::{Nonce, StoredFence, Submission},
-    sink::{ClaimError, Claimed},
 };
 
 use super::time::{NOW, to_millis};

@@ -18,11 +18,11 @@ use std::{
 };
 
 use rusqlite::{Connection, DEFAULT_NAME, FileControl, OpenFlags, ffi};
+use tenure_connector::sink::FenceState;
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
-use tenure_pipeline::sink::FenceState;
 use tenure_system::disk::Disk;
 use tracing::warn;
 

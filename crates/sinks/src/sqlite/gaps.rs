@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, ops::Range, path::Path, sync::LazyLock};
 
 use rusqlite::{Connection, OptionalExtension, params, params_from_iter, types::Value};
+use tenure_connector::sink::{archive::StoredGaps, ledger::LedgerError};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_flow_rules::gap::{Gap, MAX_GAPS_PER_FLOW, SinkTime};
-use tenure_pipeline::sink::{archive::StoredGaps, ledger::LedgerError};
 
 use super::{
     fault::ErrorClass,
@@ -79,7 +79,7 @@ pub(super) fn store(db: &Connection, gaps: &[Gap]) -> rusqlite::Result<()> {
     grown.into_iter().try_for_each(|flow| delete_oldest.execute([flow]).map(drop))
 }
 
-/// Reads the gaps for [`Archive::gaps`](tenure_pipeline::sink::archive::Archive::gaps). The table must exist.
+/// Reads the gaps for [`Archive::gaps`](tenure_connector::sink::archive::Archive::gaps). The table must exist.
 pub(super) fn recent(db: &Connection, flows: &[FlowId], window_ms: u64, limit: usize) -> rusqlite::Result<StoredGaps> {
     let now = time::now(db)?;
     let mut query = db.prepare(&format!(

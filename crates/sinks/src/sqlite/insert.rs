@@ -4,7 +4,7 @@ use std::ffi::c_int;
 
 use rusqlite::{Connection, OptionalExtension, Params, Statement, ffi, params_from_iter, types::Value};
 use tenure_codec::record::Cell;
-use tenure_pipeline::committer::RejectedRow;
+use tenure_connector::committer::RejectedRow;
 
 use super::{
     TableRows,

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tenure_flow_rules::grant::Grant;
-use tenure_pipeline::{
+use tenure_connector::{
     committer_task::WriterCommand,
     sink::{ClaimError, Claimed, ledger::Ledger},
 };
+use tenure_flow_rules::grant::Grant;
 use tokio::sync::oneshot;
 
 use super::{Rows, file::File, table::Table};

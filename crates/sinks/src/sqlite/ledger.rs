@@ -11,15 +11,15 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use rusqlite::ffi;
+use tenure_connector::{
+    sink::ledger::{GapTable, LedgerError},
+    world::World,
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
 };
 use tenure_flow_rules::gap::{Gap, SinkTime};
-use tenure_pipeline::{
-    sink::ledger::{GapTable, LedgerError},
-    world::World,
-};
 use tokio::sync::oneshot;
 
 use super::{

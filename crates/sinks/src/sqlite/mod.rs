@@ -40,6 +40,15 @@ use std::{
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_codec::record::Cell;
+use tenure_connector::{
+    committer::Target,
+    committer_task::{Group, WriterCommand},
+    sink::{
+        ClaimError, Claimed, FenceState, FlowSink, Hub, Pacing, PendingWrite, archive::Archive, ledger::Ledger,
+        position_scope,
+    },
+    world::World,
+};
 use tenure_document::{
     flow::{
         Reason, Spec,
@@ -49,15 +58,6 @@ use tenure_document::{
     id::FlowId,
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::{
-    committer::Target,
-    committer_task::{Group, WriterCommand},
-    sink::{
-        ClaimError, Claimed, FenceState, FlowSink, Hub, Pacing, PendingWrite, archive::Archive, ledger::Ledger,
-        position_scope,
-    },
-    world::World,
-};
 use tokio::sync::{mpsc, oneshot};
 
 use self::{
@@ -151,7 +151,7 @@ impl SqliteHub {
         let gaps = SqliteGaps { path: path.clone(), jobs: jobs.clone(), world: Arc::clone(&world) };
         let ledger = Ledger::new(Box::new(gaps), Arc::clone(&world));
         let archive = Arc::new(SqliteArchive { path: path.clone(), world: Arc::clone(&world) });
-        let group = Group::start(world, tenure_pipeline::sink::nonce_rng(), vec![writer], results);
+        let group = Group::start(world, tenure_connector::sink::nonce_rng(), vec![writer], results);
         SqliteHub { path, jobs, group, closing, ledger, archive }
     }
 }

@@ -5,8 +5,8 @@ use rusqlite::{
     types::{Assign, ValueRef},
 };
 use tenure_codec::record::{MAX_VALID_REJECTED_BYTES, StoredDetails};
+use tenure_connector::committer::{Member, RejectedRow};
 use tenure_document::token::Token;
-use tenure_pipeline::committer::{Member, RejectedRow};
 
 use super::{Rows, time};
 use crate::{

@@ -3,7 +3,7 @@
 use std::{slice, sync::Arc};
 
 use rusqlite::Connection;
-use tenure_pipeline::committer::{Member, RejectedRow, Target};
+use tenure_connector::committer::{Member, RejectedRow, Target};
 
 use super::{
     Rows, TableRows,

@@ -35,7 +35,7 @@ pub(super) struct Table {
     /// the same table, columns and `on_conflict` have the same key.
     pub(super) target: Arc<str>,
     /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
-    /// read from. See [`tenure_pipeline::sink::position_scope`].
+    /// read from. See [`tenure_connector::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) columns: Vec<Box<str>>,
     pub(super) name: Box<str>,

@@ -13,13 +13,13 @@ use std::{
 };
 
 use rusqlite::Connection;
-use tenure_document::flow::{Reason, reason::Code};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{Deadlines, Work, WorkResult},
     committer_task::{ResultSender, WriterCommand},
     sink::ClaimError,
     world::World,
 };
+use tenure_document::flow::{Reason, reason::Code};
 use tenure_system::descriptors;
 use tokio::runtime::Handle;
 use tracing::warn;

@@ -1,7 +1,7 @@
 //! The table `tenure_usage` in SQLite. See [`crate::usage_log`].
 
 use rusqlite::{Connection, Params, ffi, params};
-use tenure_pipeline::sink::archive::DailyUsage;
+use tenure_connector::sink::archive::DailyUsage;
 
 use super::fault::sqlite_error;
 use crate::usage_log::{MALFORMED, MIN_FOLD_COMMITS, add_row, folded};

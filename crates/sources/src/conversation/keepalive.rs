@@ -65,7 +65,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_response_that_waits_for_the_next_round_of_reads_is_not_overdue() {
         let (cx, second) = (&mut Context::from_waker(Waker::noop()), Duration::from_secs(1));
-        let mut timer = KeepaliveTimer::start(Keepalive { every: Span(second), send: None, timeout: Some(Span(second)) });
+        let mut timer =
+            KeepaliveTimer::start(Keepalive { every: Span(second), send: None, timeout: Some(Span(second)) });
         sleep(second * 2).await;
         assert!(timer.is_due(cx));
         sleep(second * 2).await;

@@ -4,6 +4,7 @@ use std::{collections::VecDeque, task::Waker};
 
 use serde_json::value::RawValue;
 use tenure_codec::decoder::{ConditionMatcher, FieldRedactor};
+use tenure_connector::source::HeldReplies;
 use tenure_document::{
     flow::{
         Reason,
@@ -12,7 +13,6 @@ use tenure_document::{
     },
     list::at_pointer,
 };
-use tenure_pipeline::source::HeldReplies;
 
 use super::quote;
 use crate::{

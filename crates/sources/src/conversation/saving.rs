@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tenure_codec::decoder::ConditionMatcher;
+use tenure_connector::source::SourceSecrets;
 use tenure_document::flow::{
     Reason, Spec,
     spec::{LoginRequest, Step},
@@ -12,7 +13,6 @@ use tenure_net::{
     transcript::{Transmission, report},
     upstreams::Upstreams,
 };
-use tenure_pipeline::source::SourceSecrets;
 
 use super::HelloDeadline;
 use crate::{

@@ -8,9 +8,9 @@ use std::{
 use encoding_rs::Encoding;
 use serde::de::IgnoredAny;
 use tenure_codec::compression::{DecompressError, Decompressor};
+use tenure_connector::source::{Chunk, End, Ending, ProblemChange, Source, SourceReport};
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
-use tenure_pipeline::source::{Chunk, End, Ending, ProblemChange, Source, SourceReport};
 
 use super::{
     pages::{LinkedPage, PageEnd},

@@ -6,6 +6,7 @@
 use hyper::{HeaderMap, StatusCode, Uri};
 use serde_json::{json, value::RawValue};
 use tenure_codec::decoder::MAX_POSITION_BYTES;
+use tenure_connector::source::{End, SourceSecrets};
 use tenure_document::{
     flow::{
         Reason,
@@ -14,7 +15,6 @@ use tenure_document::{
     },
     percent,
 };
-use tenure_pipeline::source::{End, SourceSecrets};
 use url::Url;
 
 use crate::{

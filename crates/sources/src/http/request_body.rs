@@ -1,5 +1,6 @@
 //! Fills in the template of a request body, so that no inserted value can change the body's structure.
 
+use tenure_connector::source::secrets::xml_escaped;
 use tenure_document::{
     flow::{
         Reason,
@@ -7,7 +8,6 @@ use tenure_document::{
     },
     percent,
 };
-use tenure_pipeline::source::secrets::xml_escaped;
 
 /// Fills in `template`, and escapes the values as `content_type` requires.
 pub(crate) fn filled(

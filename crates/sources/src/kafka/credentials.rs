@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use tenure_aws::{Environment, Provider, Signer, msk};
+use tenure_connector::source::SourceSecrets;
 use tenure_document::flow::{
     Reason, Spec,
     reason::Code,
     spec::{KafkaSasl, KafkaSource, SaslMechanism},
 };
 use tenure_net::oauth2::TokenClient;
-use tenure_pipeline::source::SourceSecrets;
 
 use crate::{
     broker::{BrokerOpening, failed},

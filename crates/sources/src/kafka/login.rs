@@ -8,8 +8,8 @@ use kafka_protocol::{
     messages::{SaslAuthenticateRequest, SaslHandshakeRequest},
 };
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig, Session};
+use tenure_connector::source::SourceSecrets;
 use tenure_document::flow::{Reason, reason::Code, spec::SaslMechanism};
-use tenure_pipeline::source::SourceSecrets;
 
 use super::{
     connection::KafkaConnection,

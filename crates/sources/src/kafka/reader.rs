@@ -14,6 +14,7 @@ use tenure_codec::{
     decoder::{BrokerFacts, HeaderVisitor, MessageMetadata},
     record::Position,
 };
+use tenure_connector::source::{MessageContent, MessageSource, ProblemChange, SourceMessage};
 use tenure_document::flow::{
     Reason,
     broker_position::kafka::TopicPosition,
@@ -21,7 +22,6 @@ use tenure_document::flow::{
     spec::{KafkaSource, Tombstones},
 };
 use tenure_flow_rules::broker::BrokerLoss;
-use tenure_pipeline::source::{MessageContent, MessageSource, ProblemChange, SourceMessage};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{

@@ -3,8 +3,8 @@
 //! The first types of any two `.proto` files have the same header apart from the ID, and one often decodes as the other.
 
 use tenure_codec::conversion::split_envelope;
+use tenure_connector::source::ProblemChange;
 use tenure_document::flow::{Spec, reason::Code, spec::KafkaSource};
-use tenure_pipeline::source::ProblemChange;
 
 pub(super) enum SchemaIds {
     /// The flow needs no warning, or has reported it.

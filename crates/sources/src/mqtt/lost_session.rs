@@ -4,9 +4,9 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
+use tenure_connector::source::{MessageSource, SourceMessage};
 use tenure_document::flow::Reason;
 use tenure_flow_rules::broker::BrokerLoss;
-use tenure_pipeline::source::{MessageSource, SourceMessage};
 
 use crate::{
     broker::{BrokerOpening, BrokerSource},

@@ -8,9 +8,9 @@ use std::{
 };
 
 use tenure_codec::record::Position;
+use tenure_connector::source::{MessageContent, MessageSource, SourceMessage};
 use tenure_document::flow::{Reason, reason::Code, spec::BrokerStart};
 use tenure_net::transcript::{Transmission, report};
-use tenure_pipeline::source::{MessageContent, MessageSource, SourceMessage};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{

@@ -9,6 +9,7 @@ use std::{
 
 use serde_json::json;
 use tenure_codec::record::Position;
+use tenure_connector::source::{MessageSource, SourceMessage};
 use tenure_document::flow::{
     Reason,
     broker_position::nats::{StreamMessageId, StreamPosition},
@@ -16,7 +17,6 @@ use tenure_document::flow::{
     spec::NatsSource,
 };
 use tenure_flow_rules::broker::BrokerLoss;
-use tenure_pipeline::source::{MessageSource, SourceMessage};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{

@@ -26,13 +26,13 @@ use std::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::prefetch::prefetch;
+use tenure_connector::source::PipelineView;
 use tenure_document::flow::Document;
 use tenure_flow_rules::{
     backlog::is_live,
     reads::{MAX_READ_DELAY, may_delay_reads},
     supervisor::Exit,
 };
-use tenure_pipeline::source::PipelineView;
 use tokio::{
     runtime::{Builder, Handle},
     task::{coop::unconstrained, yield_now},
@@ -70,7 +70,7 @@ impl ReaderThread {
         may_delay_reads(flow).then(|| SocketWatch::new(Arc::clone(self), is_live(flow)))
     }
 
-    /// See [`Opener::run`](tenure_pipeline::source::Opener::run).
+    /// See [`Opener::run`](tenure_connector::source::Opener::run).
     pub(crate) fn run(
         self: &Arc<Self>,
         pipeline: BoxFuture<'static, Exit>,

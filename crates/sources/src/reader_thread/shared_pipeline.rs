@@ -14,12 +14,12 @@ use std::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_codec::prefetch::prefetch;
+use tenure_connector::{gauge::Gauge, source::PipelineView, world::World};
 use tenure_document::moment::Moment;
 use tenure_flow_rules::{
     reads::{ThreadChoice, allowed_polls},
     supervisor::Exit,
 };
-use tenure_pipeline::{gauge::Gauge, source::PipelineView, world::World};
 use tokio::runtime::Handle;
 
 use super::ReaderThread;

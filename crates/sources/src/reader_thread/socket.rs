@@ -27,12 +27,12 @@ impl SocketWatch {
         SocketWatch { thread, is_live, is_on_thread: false, was_on_thread: false }
     }
 
-    /// See [`Source::may_delay_reads`](tenure_pipeline::source::Source::may_delay_reads).
+    /// See [`Source::may_delay_reads`](tenure_connector::source::Source::may_delay_reads).
     pub(crate) fn may_delay_reads(&self) -> bool {
         self.thread.has_many_connections()
     }
 
-    /// See [`Source::has_delayed_data`](tenure_pipeline::source::Source::has_delayed_data).
+    /// See [`Source::has_delayed_data`](tenure_connector::source::Source::has_delayed_data).
     pub(crate) fn has_delayed_data(&self, socket: &TcpStream) -> bool {
         self.was_on_thread && rustix::io::ioctl_fionread(socket).is_ok_and(|bytes| bytes > 0)
     }

@@ -7,13 +7,13 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use tenure_connector::{gauge::Gauge, world::World};
 use tenure_document::{
     flow::{Spec, spec::SourceKind},
     moment::Moment,
 };
 use tenure_flow_rules::reads::{MAX_POLLS_PER_ROUND, MAX_ROUND_DURATION};
 use tenure_net::{tls::Trust, upstreams::Upstreams};
-use tenure_pipeline::{gauge::Gauge, world::World};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

@@ -12,6 +12,7 @@ use std::{
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tenure_codec::record::{Batch, Cell, Position, Rejected};
+use tenure_connector::sink::{FlowSink, Written};
 use tenure_document::{
     flow::{Document, OnLeaseLoss},
     id::FlowId,
@@ -20,7 +21,6 @@ use tenure_document::{
 };
 use tenure_flow_rules::grant::{Grant, Validity};
 use tenure_node::runtime::tokio_world::TokioWorld;
-use tenure_pipeline::sink::{FlowSink, Written};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::{pooler::PgBouncer, server::Postgres};
 

@@ -11,12 +11,12 @@ use std::{
 
 use hyper::Request;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tenure_connector::source::{Opener, Source};
 use tenure_document::flow::{Document, Reason, reason::Code};
 use tenure_net::{
     http::{HttpClient, IDLE_TIMEOUT, RequestBody, Route},
     reach::Reach,
 };
-use tenure_pipeline::source::{Opener, Source};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_system::descriptors;
 use tenure_testbed::{this_binary, upstream::Upstream};

@@ -8,17 +8,19 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use tenure_codec::record::Batch;
+use tenure_connector::{
+    gauge::{Gauge, PipelinePhase},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written},
+    stop::{Stop, StopSignal},
+};
 use tenure_document::flow::OnLeaseLoss::RideThrough;
 use tenure_flow_rules::{
     grant::{Grant, Permit},
     supervisor::Exit,
 };
 use tenure_pipeline::{
-    gauge::{Gauge, PipelinePhase},
     pipeline,
     pipeline::{Parts, memory::MemoryBudget},
-    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written},
-    stop::{Stop, StopSignal},
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::this_binary;

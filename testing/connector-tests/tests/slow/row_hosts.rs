@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use serde_json::{Value, json, value::to_raw_value};
+use tenure_connector::{sink::SinkOpener as _, source::Opener as _};
 use tenure_document::{
     flow::{
         Document,
@@ -12,7 +13,6 @@ use tenure_document::{
     load::Template,
 };
 use tenure_net::reach::ApprovedNetworks;
-use tenure_pipeline::{sink::SinkOpener as _, source::Opener as _};
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::upstream::Upstream;

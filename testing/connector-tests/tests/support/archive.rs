@@ -6,12 +6,7 @@ use std::{
 };
 
 use tenure_codec::record::{Batch, MAX_REJECTED_BYTES_PER_FLOW, Rejected, RejectedId, RejectionStage, StoredDetails};
-use tenure_document::{id::FlowId, moment::Moment, token::Token};
-use tenure_flow_rules::{
-    gap::{Gap, GapEvent, GapKey, GapKind, GapRecords, Interruption, MAX_GAPS_PER_FLOW, ResumeEvidence},
-    grant::{ClaimContext, Grant},
-};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::MAX_CONSECUTIVE_REJECTED,
     sink::{
         FlowSink, Written,
@@ -19,6 +14,11 @@ use tenure_pipeline::{
         ledger::LedgerError,
     },
     world::World,
+};
+use tenure_document::{id::FlowId, moment::Moment, token::Token};
+use tenure_flow_rules::{
+    gap::{Gap, GapEvent, GapKey, GapKind, GapRecords, Interruption, MAX_GAPS_PER_FLOW, ResumeEvidence},
+    grant::{ClaimContext, Grant},
 };
 use tenure_testbed::size::size;
 

@@ -8,11 +8,11 @@ use std::{
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
+use tenure_connector::sink::{ClaimError, FlowSink, archive::TableCheck};
 use tenure_document::{
     flow::{Reason, Spec, reason::Code},
     id::FlowId,
 };
-use tenure_pipeline::sink::{ClaimError, FlowSink, archive::TableCheck};
 use tenure_sinks::registry::Sinks;
 use tokio::task::JoinHandle;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
-use tenure_pipeline::sink::{FlowSink, Written};
+use tenure_connector::sink::{FlowSink, Written};
 use tenure_sinks::registry::Sinks;
 
 use super::sinks::{

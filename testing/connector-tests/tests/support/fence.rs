@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Position, RecordHash};
+use tenure_connector::sink::{ClaimError, FlowSink};
 use tenure_document::{flow::reason::Code, token::Token};
 use tenure_flow_rules::grant::{ClaimContext, Grant};
-use tenure_pipeline::sink::{ClaimError, FlowSink};
 
 use super::sinks::{
     Database, at, claimed, committed, document, fenced, grant, open, rows, sinks, spec, token_in, write,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, Rows};
+use tenure_connector::sink::Written;
 use tenure_document::moment::Rng;
-use tenure_pipeline::sink::Written;
 
 use super::sinks::{
     Claim, Database, assert_refuses, claim_failure, committed, first_claim, grant, open, sinks, spec, write,

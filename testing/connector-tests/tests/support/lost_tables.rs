@@ -3,6 +3,10 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use serde_json::json;
+use tenure_connector::{
+    gauge::Gauge,
+    stop::{Stop, StopSignal},
+};
 use tenure_document::flow::Spec;
 use tenure_flow_rules::{
     gap::{Gap, GapRecords, reasons},
@@ -10,11 +14,7 @@ use tenure_flow_rules::{
     last_commit::LastCommit,
     supervisor::Exit,
 };
-use tenure_pipeline::{
-    connectors::{Connectors, Setup},
-    gauge::Gauge,
-    stop::{Stop, StopSignal},
-};
+use tenure_pipeline::connectors::{Connectors, Setup};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::feed::RecordFeed;
 

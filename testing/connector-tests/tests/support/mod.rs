@@ -21,6 +21,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_document::{
     flow::{Document, OnLeaseLoss, Spec},
     id::FlowId,
@@ -28,7 +29,6 @@ use tenure_document::{
     token::{Holder, Token},
 };
 use tenure_flow_rules::grant::{Grant, Validity};
-use tenure_pipeline::world::World;
 
 /// Defines the module `$module`, with a test for each of the functions in `$contract`. Each test gets a new database.
 #[macro_export]

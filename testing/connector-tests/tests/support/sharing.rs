@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tenure_codec::record::Batch;
+use tenure_connector::sink::{Claimed, Written, archive::RejectedOrder};
 use tenure_document::moment::Rng;
-use tenure_pipeline::sink::{Claimed, Written, archive::RejectedOrder};
 
 use super::{
     archive::rejected,

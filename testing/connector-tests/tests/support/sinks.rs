@@ -8,6 +8,7 @@ use std::sync::{
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, Position, Rejected};
+use tenure_connector::sink::{ClaimError, Claimed, FlowSink, SinkOpener, Written};
 use tenure_document::{
     flow::{OnLeaseLoss, Reason, Spec, reason::Code},
     id::FlowId,
@@ -15,7 +16,6 @@ use tenure_document::{
     token::{Holder, Token},
 };
 use tenure_flow_rules::grant::Grant;
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, SinkOpener, Written};
 use tenure_sinks::registry::Sinks;
 
 use super::world;

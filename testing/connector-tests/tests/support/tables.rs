@@ -8,11 +8,11 @@ use tenure_codec::{
     decoder::{Decoder, Replayer},
     record::Batch,
 };
-use tenure_document::flow::{Reason, Spec, reason::Code};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::MAX_CONSECUTIVE_REJECTED,
     sink::{Written, archive::RejectedOrder},
 };
+use tenure_document::flow::{Reason, Spec, reason::Code};
 
 use super::{
     archive::{rejected, replaying, texts},

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use tenure_pipeline::sink::{FlowSink, archive::StoredAmount};
+use tenure_connector::sink::{FlowSink, archive::StoredAmount};
 
 use super::{
     TIMEOUT,

@@ -8,8 +8,8 @@ use tenure_codec::{
     record::{Batch, Cell},
     timestamp::timestamp,
 };
+use tenure_connector::sink::Written;
 use tenure_document::flow::{Document, reason::Code};
-use tenure_pipeline::sink::Written;
 use tenure_verify::{
     databases::OpenSink,
     moment::judge,

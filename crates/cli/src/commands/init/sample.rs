@@ -5,6 +5,7 @@ use std::{future::poll_fn, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tenure_codec::conversion::Converter;
+use tenure_connector::source::{Chunk, End, Opener as _, Source, SourceCharset};
 use tenure_document::flow::{
     Reason,
     spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES, Span},
@@ -13,7 +14,6 @@ use tenure_net::{
     transcript,
     transcript::{TranscriptListener, Transmission},
 };
-use tenure_pipeline::source::{Chunk, End, Opener as _, Source, SourceCharset};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::time::{Instant, timeout_at};
 

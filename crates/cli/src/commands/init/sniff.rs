@@ -1,8 +1,8 @@
 //! Recognises compression, encodings and binary formats in the bytes of a sample.
 
 use tenure_codec::compression::decompress_message;
+use tenure_connector::source::SourceCharset;
 use tenure_document::flow::spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES};
-use tenure_pipeline::source::SourceCharset;
 
 const BINARY: &str = "its data is binary, and is not compressed with gzip, deflate or zstd; for Protobuf or \
     MessagePack, write a document with `decode` in the ndjson codec";

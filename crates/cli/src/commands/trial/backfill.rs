@@ -5,13 +5,14 @@ use std::{sync::Arc, time::Duration};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tenure_codec::decoder::compare_positions;
+use tenure_connector::{source::Opener, world::World};
 use tenure_document::flow::Spec;
 use tenure_flow_rules::{
     backfill::{AfterHistoryPage, Fill, HistoryScale, HistoryTraits, first_progress, retry_delay},
     gap::{BackfillProgress, BackfillRequest, Shortfall},
 };
 use tenure_net::transcript;
-use tenure_pipeline::{backfill::read_page, source::Opener, world::World};
+use tenure_pipeline::backfill::read_page;
 
 use super::{
     MAX_RECORDS, output,

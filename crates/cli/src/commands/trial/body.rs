@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
+use tenure_connector::source::{Chunk, End, Opener, Source, SourceSecrets, with_converter};
 use tenure_document::flow::{Reason, Spec, reason::Code};
-use tenure_pipeline::source::{Chunk, End, Opener, Source, SourceSecrets, with_converter};
 use tenure_sources::{exec::ExecList, opener::Sources};
 
 #[derive(Clone)]

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use tenure_connector::world::World;
 use tenure_document::moment::Moment;
-use tenure_pipeline::world::World;
 
 pub(super) struct TrialClock {
     pub(super) started: Instant,

@@ -6,8 +6,8 @@ use std::{
 };
 
 use tenure_codec::record::Position;
+use tenure_connector::source::{Chunk, End, MessageSource, Source, SourceMessage};
 use tenure_document::flow::Reason;
-use tenure_pipeline::source::{Chunk, End, MessageSource, Source, SourceMessage};
 
 use super::recorder::{Recorder, TrialEnd};
 

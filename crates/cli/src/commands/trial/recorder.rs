@@ -9,13 +9,13 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_codec::record::{Cell, Position, Row};
-use tenure_document::flow::Spec;
-use tenure_net::transcript::Transmission;
-use tenure_pipeline::{
+use tenure_connector::{
     gauge::Gauge,
     source::{Chunk, End},
     stop::{Stop, StopSignal},
 };
+use tenure_document::flow::Spec;
+use tenure_net::transcript::Transmission;
 
 use super::routes::{TableRows, TrialRoutes};
 use crate::commands::masking::{Masks, shortened};

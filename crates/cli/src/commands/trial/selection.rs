@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tenure_connector::row_reader::RowReader as _;
 use tenure_control::{catalog::split::divide, cluster_state::ClusterState};
 use tenure_document::{
     catalog::{BadRow, CatalogDocument, ListError},
@@ -15,7 +16,6 @@ use tenure_document::{
 };
 use tenure_identity::http;
 use tenure_lists::RowSources;
-use tenure_pipeline::row_reader::RowReader as _;
 use tenure_sources::exec::ExecList;
 use tenure_system::access::FlowAccess;
 

@@ -5,8 +5,8 @@ use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Position, text::readable};
+use tenure_connector::sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written};
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written};
 use tenure_sinks::built;
 
 use super::recorder::Recorder;

@@ -10,11 +10,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_document::flow::{Reason, Spec};
-use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::source::{
+use tenure_connector::source::{
     Chunk, End, Ending, Opener, Source, SourceCharset, SourceReport, SourceSecrets, with_converter,
 };
+use tenure_document::flow::{Reason, Spec};
+use tenure_flow_rules::supervisor::Exit;
 
 use super::{
     messages::RecordingMessages,

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join;
+use tenure_connector::world::World;
 use tenure_document::id::FlowId;
 use tenure_flow_rules::{
     backlog::{HandoverStep, HandoverWatch},
     shutdown::ShutdownDeadline,
 };
-use tenure_pipeline::world::World;
 use tracing::{error, warn};
 
 use super::{Courier, CourierStage, POLL_INTERVAL};

@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use tenure_connector::world::World;
 use tenure_control::fitness::{CheckKind, CheckResult, Checked, Needs, Subject, no_response};
 use tenure_document::{
     flow::{Document, reason::Code},
     moment::Moment,
 };
-use tenure_pipeline::{connectors::Connectors, world::World};
+use tenure_pipeline::connectors::Connectors;
 use tokio::sync::watch;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

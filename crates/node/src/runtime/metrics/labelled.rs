@@ -23,12 +23,12 @@ use prometheus_client::{
     encoding::DescriptorEncoder,
     metrics::{counter::Counter, family::Family, gauge::Gauge as MetricGauge},
 };
+use tenure_connector::gauge::Gauge;
 use tenure_control::{
     node::{Local, Stage},
     store_entry::InboxOrder,
 };
 use tenure_document::{flow::Document, id::FlowId, moment::Moment};
-use tenure_pipeline::gauge::Gauge;
 
 use super::{Clock, encode};
 use crate::metric_labels::{LabelSet, MetricLabels};

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use tenure_connector::sink::{ClaimError, label::SinkLabel};
 use tenure_control::{
     node::{Closed, FenceReading, Input},
     store_entry::{FencedBefore, InboxOrder},
@@ -14,7 +15,6 @@ use tenure_document::{
     token::{Holder, Token},
 };
 use tenure_flow_rules::grant::{ClaimContext, Grant, Validity};
-use tenure_pipeline::sink::{ClaimError, label::SinkLabel};
 use tracing::info;
 
 use super::{super::pipelines::Pipelines, Shell};

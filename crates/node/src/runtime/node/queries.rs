@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use tenure_connector::gauge::{Gauge, PipelinePhase};
 use tenure_control::{
     cluster_state::{Fact, Stored},
     fitness::{FeedState, may_be_local},
@@ -20,7 +21,6 @@ use tenure_document::{
     moment::Moment,
     token::Token,
 };
-use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 use tokio::sync::oneshot;
 
 use super::{NodeHandle, Shell};

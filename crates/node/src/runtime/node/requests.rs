@@ -8,9 +8,9 @@ use std::{
     time::Duration,
 };
 
+use tenure_connector::world::World;
 use tenure_control::store_entry::{Desired, Flow};
 use tenure_document::{id::FlowId, token::Token};
-use tenure_pipeline::world::World;
 use tenure_store::Store;
 use tracing::debug;
 

@@ -6,6 +6,7 @@ use std::{
 };
 
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
+use tenure_connector::gauge::{Gauge, PipelinePhase};
 use tenure_control::{
     flow_status::{HolderStage, data_health::DataHealth, memory::HolderFacts},
     node::{Local, Stage},
@@ -24,7 +25,6 @@ use tenure_flow_rules::{
     skipped_rows::SkipWatch,
     vitals::{ColumnSet, UnstoredRecords, Vitals},
 };
-use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 
 use super::{
     FlowEntry, ReportInput,

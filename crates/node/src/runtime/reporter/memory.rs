@@ -2,13 +2,13 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use tenure_connector::gauge::{Gauge, PipelinePhase, RecallSlot, Recalled};
 use tenure_control::flow_status::{
     memory::{HolderFacts, HolderMemory, LedgerFacts, RunFacts},
     past_moment::PastMoment,
 };
 use tenure_document::{flow::reason::Code, id::FlowId, moment::Moment, token::Token};
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::gauge::{Gauge, PipelinePhase, RecallSlot, Recalled};
 
 /// What a pipeline leaves behind when it ends. The gauge itself is not kept, because it would keep the sink open.
 pub struct EndedRun {

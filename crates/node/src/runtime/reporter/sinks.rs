@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+use tenure_connector::gauge::Gauge;
 use tenure_control::{
     flow_status::{
         data_health::DataHealth,
@@ -14,7 +15,6 @@ use tenure_control::{
 };
 use tenure_document::{flow::Document, id::FlowId, moment::Moment, sharing::Shared};
 use tenure_flow_rules::gap::AcknowledgedLoss;
-use tenure_pipeline::gauge::Gauge;
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use crate::runtime::sink_reads::SinkReader;

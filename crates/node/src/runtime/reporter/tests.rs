@@ -5,6 +5,10 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::json;
 use tenure_codec::record::{Batch, Position};
+use tenure_connector::{
+    gauge::{PipelinePhase, Recalled},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite},
+};
 use tenure_control::{
     flow_status::sink_watch::SinkFindings,
     node::Stage,
@@ -16,10 +20,6 @@ use tenure_flow_rules::{
     gap::GapKind,
     grant::{Grant, Permit},
     symptom::{Symptom, SymptomKind},
-};
-use tenure_pipeline::{
-    gauge::{PipelinePhase, Recalled},
-    sink::{ClaimError, Claimed, FlowSink, PendingWrite},
 };
 
 use super::*;

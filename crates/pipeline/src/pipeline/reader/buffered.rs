@@ -9,6 +9,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::prefetch::prefetch;
+use tenure_connector::{
+    gauge::PipelinePhase,
+    sink::{Claimed, driver::lease_unconfirmed},
+    world::validity_ended,
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     moment::Moment,
@@ -28,13 +33,10 @@ use super::{
 };
 use crate::{
     backlog::{DirectRead, Drain, HeldBacklog},
-    gauge::PipelinePhase,
     pipeline::{
         Parts,
         writer::{ReaderState, Writer},
     },
-    sink::{Claimed, driver::lease_unconfirmed},
-    world::validity_ended,
 };
 
 /// A stopping pipeline takes no more entries this long before it would be aborted, so that its last write can finish.

@@ -11,17 +11,17 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::{decoder::FrameSplitter, record::Position};
+use tenure_connector::{
+    source::{Ending, Opener, Source, SourceSecrets},
+    world::World,
+};
 use tenure_document::{
     flow::{Reason, Spec},
     moment::Moment,
 };
 use tenure_flow_rules::{attempts::Attempts, vitals::quiet_reconnect};
 
-use crate::{
-    entries::FeedEntry,
-    source::{Ending, Opener, Source, SourceSecrets},
-    world::World,
-};
+use crate::entries::FeedEntry;
 
 pub(super) struct Connection {
     /// The current source. It is being closed unless the step is `Reading` or `Paused`.

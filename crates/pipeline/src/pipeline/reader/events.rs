@@ -4,6 +4,7 @@ use std::{sync::Arc, task::Context, time::Duration};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_document::{
     flow::{Reason, Spec, reason::Code},
     id::FlowId,
@@ -12,7 +13,7 @@ use tenure_document::{
 use tenure_flow_rules::continuity::{ReaderEvent, ReaderId, established_at};
 
 use super::renewal::RenewalMatcher;
-use crate::{backlog::Appending, world::World};
+use crate::backlog::Appending;
 
 /// How long a holder leaves the feed to its standby before it reconnects. If the holder stored a record after the
 /// interruption, the standby's records of the interruption would count as repeats.

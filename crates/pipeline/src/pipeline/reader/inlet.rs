@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use tenure_codec::decoder::{Decoded, FrameSplitter};
+use tenure_connector::source::{Chunk, End, MessageContent, SourceMessage};
 use tenure_document::flow::{guarantees::sends_position, spec::Sink};
 
 use super::journal::Journal;
 use crate::{
     entries::{EntryQueue, FeedEntry, split},
     pipeline::{Parts, writer::Writer},
-    source::{Chunk, End, MessageContent, SourceMessage},
 };
 
 pub(super) struct Inlet<'a> {

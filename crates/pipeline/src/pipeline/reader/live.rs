@@ -13,6 +13,10 @@ use std::{
 };
 
 use tenure_codec::record::Position;
+use tenure_connector::{
+    source::{Chunk, Ending, Opener, Source, SourceReport, SourceSecrets},
+    world::World,
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Reason, Spec, guarantees::sends_position, reason::Code},
     moment::Moment,
@@ -39,8 +43,6 @@ use crate::{
     backlog::{Appender, Appending, HeldBacklog},
     entries::{FeedEntry, split},
     pipeline::{Parts, writer::Writer},
-    source::{Chunk, Ending, Opener, Source, SourceReport, SourceSecrets},
-    world::World,
 };
 
 /// How often a paused reader checks whether its backlog has room.

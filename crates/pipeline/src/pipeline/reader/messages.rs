@@ -5,15 +5,12 @@
 use std::task::{Context, Poll};
 
 use tenure_codec::record::Position;
+use tenure_connector::source::{MessageContent, MessageSource, Source};
 use tenure_document::flow::Reason;
 use tenure_flow_rules::broker::BrokerLoss;
 
 use super::inlet::Inlet;
-use crate::{
-    entries::EntryQueue,
-    pipeline::Parts,
-    source::{MessageContent, MessageSource, Source},
-};
+use crate::{entries::EntryQueue, pipeline::Parts};
 
 /// Maximum number of messages that a pipeline reads in one step. Filtered messages do not fill the next batch, so
 /// without this limit they could keep the pipeline from yielding.

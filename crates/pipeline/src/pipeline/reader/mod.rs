@@ -52,7 +52,7 @@ pub(super) trait FeedReader: Send {
     /// Returns what the writer needs to know to schedule its batches.
     fn state(&self) -> ReaderState;
 
-    /// True if the source is open, and [may be read late](crate::source::Source::may_delay_reads).
+    /// True if the source is open, and [may be read late](tenure_connector::source::Source::may_delay_reads).
     fn may_delay_reads(&self) -> bool;
 
     /// Starts to load the reader's state into the processor's caches.

@@ -5,6 +5,7 @@ mod reopening;
 use std::task::{Context, Poll, ready};
 
 use tenure_codec::prefetch::prefetch;
+use tenure_connector::{gauge::PipelinePhase, source::Source};
 use tenure_document::flow::Reason;
 use tenure_flow_rules::{
     attempts::{Attempts, NextRequest},
@@ -23,12 +24,10 @@ use super::{
 };
 use crate::{
     entries::EntryQueue,
-    gauge::PipelinePhase,
     pipeline::{
         Parts,
         writer::{ReaderState, Start, Writer},
     },
-    source::Source,
 };
 
 /// Maximum number of bytes to read and buffer while the next batch is full. A flow reads ahead like this only if its

@@ -1,6 +1,8 @@
 //! Releases a source's [`HeldReplies`] once the records of their messages are committed.
 
-use crate::{pipeline::writer::Writer, source::HeldReplies};
+use tenure_connector::source::HeldReplies;
+
+use crate::pipeline::writer::Writer;
 
 /// Counts replies by the progress of their messages. `released <= submitted <= decoded <= queued` always holds.
 #[derive(Default)]

@@ -16,6 +16,10 @@ use std::{
 
 use futures_util::future::select;
 use parking_lot::{Mutex, MutexGuard};
+use tenure_connector::{
+    source::Opener,
+    world::{World, validity_ended},
+};
 use tenure_document::{flow::Spec, id::FlowId, token::Token};
 use tenure_flow_rules::{
     backlog::{has_backlog, is_live},
@@ -33,8 +37,6 @@ use super::{
 use crate::{
     backlog::{Backlogs, HeldBacklog},
     pipeline::Parts,
-    source::Opener,
-    world::{World, validity_ended},
 };
 
 /// How long a new reader waits for the claim. A successful claim shows that the previous holder has stopped writing.

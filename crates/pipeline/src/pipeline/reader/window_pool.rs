@@ -10,12 +10,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tenure_connector::world::World;
 use tenure_document::{id::FlowId, moment::Moment};
 use tenure_flow_rules::continuity::WallTime;
 use tracing::warn;
 
 use super::window::Window;
-use crate::{backlog::Appending, world::World};
+use crate::backlog::Appending;
 
 /// Maximum size of the entries in all windows of a node, in bytes.
 pub(super) const MAX_WARM_MEMORY_BYTES: u64 = 256 * 1024 * 1024;

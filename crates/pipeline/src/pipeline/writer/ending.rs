@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use tenure_connector::sink::Claimed;
 use tenure_document::flow::{Reason, reason::Code, spec::Sink};
 use tenure_flow_rules::{
     attempts::NextRequest,
@@ -11,7 +12,6 @@ use tenure_flow_rules::{
 
 use super::{Parts, Writer};
 use crate::pipeline::{carry_over::CarryOver, wait_for_ledger};
-use crate::sink::Claimed;
 
 impl Writer {
     /// Ends this run of the flow. `request` applies to the first HTTP request of the next run.

@@ -5,6 +5,7 @@ use std::{task::Context, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
+use tenure_connector::loss::LossReport;
 use tenure_document::{
     flow::{Reason, reason::Code, spec::Sink},
     moment::Moment,
@@ -20,7 +21,6 @@ use tenure_flow_rules::{
 use tracing::warn;
 
 use super::{Parts, ReaderState, Start, Writer, rereading::Rereading};
-use crate::loss::LossReport;
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
 pub(in crate::pipeline) struct Recovery {

@@ -12,6 +12,7 @@ use tenure_codec::{
         tap::{RawRecord, RecordOutcome},
     },
 };
+use tenure_connector::source::SourceSecrets;
 use tenure_document::{flow::Spec, moment::Moment};
 use tenure_flow_rules::{backlog::DELAY_THRESHOLD, broker::BrokerLoss, supervisor::PageOutcome};
 
@@ -19,7 +20,6 @@ use super::{Parts, ReaderState, Writer, intake::report_raw};
 use crate::{
     backlog::Pass,
     entries::{BrokerEntry, FeedEntry},
-    source::SourceSecrets,
 };
 
 /// The next batch.

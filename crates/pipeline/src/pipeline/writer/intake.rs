@@ -14,6 +14,7 @@ use tenure_codec::{
         tap::{RawRecord, Redactor},
     },
 };
+use tenure_connector::source::{SourceSecrets, sealed_records};
 use tenure_document::{
     flow::{Reason, reason::Code, spec::MAX_FILE_BATCH_BYTES},
     moment::Moment,
@@ -26,7 +27,6 @@ use crate::{
         memory::Share,
         parts::{CompactSpan, Parts},
     },
-    source::{SourceSecrets, sealed_records},
 };
 
 /// The default batch size limit (window), in records. A flow stops reading while this many records are waiting for the

@@ -30,7 +30,7 @@ const POSITION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timers that hold back the next batch.
 pub(super) struct Schedule {
-    /// The sink option `linger`, or the sink's [period between files](crate::sink::Pacing::file_period).
+    /// The sink option `linger`, or the sink's [period between files](tenure_connector::sink::Pacing::file_period).
     pub(super) linger: CompactSpan,
     timer: Option<BoxFuture<'static, ()>>,
     /// Timer for a batch that has a new position but no rows, or that waits for `supervision.max_rate`. It is rare, so a

@@ -25,6 +25,11 @@ use tenure_codec::{
     decoder::FrameDecoder,
     record::{Batch, Position, PositionTag, RecordHash},
 };
+use tenure_connector::sink::{
+    BatchAdvice, Claimed, PendingWrite, Written,
+    commits::{FlowCommits, RunningCommits},
+    driver::lease_unconfirmed,
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Reason, Spec, guarantees::repeats_interrupted_batches, reason::Code, spec::Sink},
     moment::Moment,
@@ -39,14 +44,7 @@ use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
 use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay, skips::SkipTimer};
 use super::{Parts, memory::FirstWindow, parts::CompactSpan};
-use crate::{
-    backfill::BackfillLink,
-    sink::{
-        BatchAdvice, Claimed, PendingWrite, Written,
-        commits::{FlowCommits, RunningCommits},
-        driver::lease_unconfirmed,
-    },
-};
+use crate::backfill::BackfillLink;
 
 /// How long a flow keeps its smaller batches after an HTTP receiver has failed one. If the receiver limits the size of
 /// a body, a flow that is catching up would otherwise fail again after two requests.

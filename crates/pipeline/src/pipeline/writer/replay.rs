@@ -15,6 +15,10 @@ use tenure_codec::{
     decoder::Replayer,
     record::{Batch, Rejected},
 };
+use tenure_connector::{
+    sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredRejected},
+    source::{SourceSecrets, sealed_records},
+};
 use tenure_document::{
     flow::{Reason, reason::Code},
     moment::Moment,
@@ -25,10 +29,6 @@ use tenure_system::keyring::KeySource;
 use tracing::{info, warn};
 
 use super::{Parts, ReaderState, Writer};
-use crate::{
-    sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredRejected},
-    source::{SourceSecrets, sealed_records},
-};
 
 /// Number of rejected records that one transaction replays. It is small because the feed waits for the transaction,
 /// and a sink needs a trial insert for each row that the table rejects again.

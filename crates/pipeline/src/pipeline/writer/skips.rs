@@ -3,11 +3,11 @@
 use std::task::Context;
 
 use futures_util::future::BoxFuture;
+use tenure_connector::loss::LossReport;
 use tenure_document::moment::Moment;
 use tenure_flow_rules::vitals::SkippedNumbers;
 
 use super::{Parts, Writer};
-use crate::loss::LossReport;
 
 /// Fires when the oldest holes in the feed's numbers stop waiting for late records.
 pub(super) struct SkipTimer {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tenure_codec::record::Position;
+use tenure_connector::sink::Claimed;
 use tenure_document::{
     id::FlowId,
     token::{Holder, Token},
@@ -12,7 +13,6 @@ use tenure_flow_rules::{
     grant::Grant,
     scope::{NOTE_HOLDER, NOTE_TOKEN, TableFacts, TableSwitch, TableSwitched},
 };
-use tenure_pipeline::sink::Claimed;
 use tokio_postgres::{Error, Row, types::Type};
 
 use crate::postgres::{

@@ -5,12 +5,12 @@ use std::{
     time::Duration,
 };
 
-use tenure_document::id::FlowId;
-use tenure_flow_rules::packing::{BUCKETS, PackedBatch, PackedEntry, Packer};
-use tenure_pipeline::{
+use tenure_connector::{
     committer::{Member, Nonce, Submission},
     sink::nonce_rng,
 };
+use tenure_document::id::FlowId;
+use tenure_flow_rules::packing::{BUCKETS, PackedBatch, PackedEntry, Packer};
 use tenure_postgres::sqlstate::{ErrorClass, error_class};
 use tokio::sync::MutexGuard;
 use tokio_postgres::{Error, SimpleQueryMessage, error::SqlState};

@@ -11,9 +11,9 @@
 //! - Its slot is revoked, and its writer has no transaction, so nothing folds or retires it.
 //! - Its fence has a sequence number, because `schema.sql` deletes the slots of other fences when it repairs a trigger.
 
+use tenure_connector::sink::nonce_rng;
 use tenure_document::token::Token;
 use tenure_flow_rules::scope::{NOTE_HOLDER, NOTE_PREFIX, NOTE_TOKEN};
-use tenure_pipeline::sink::nonce_rng;
 use tokio_postgres::Error;
 
 use crate::postgres::session::Session;

@@ -9,6 +9,10 @@ use std::{
 use futures_util::{FutureExt as _, future::BoxFuture};
 use serde_json::{Value, json};
 use tenure_codec::record::Position;
+use tenure_connector::{
+    source::{MessageSource, Opener as _, SourceMessage},
+    stop::Stop,
+};
 use tenure_document::{
     flow::{
         OnLeaseLoss::{self, RideThrough, Stop as Strict},
@@ -18,11 +22,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{
-    pipeline::BATCH_RECORDS,
-    source::{MessageSource, Opener as _, SourceMessage},
-    stop::Stop,
-};
+use tenure_pipeline::pipeline::BATCH_RECORDS;
 use tenure_sources::{
     exec::ExecList,
     ingest::{IngestRequest, Ingested, Inlets},

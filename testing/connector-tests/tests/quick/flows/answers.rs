@@ -4,9 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
+use tenure_connector::{source::Opener as _, stop::Stop};
 use tenure_document::flow::{OnLeaseLoss::RideThrough, Spec, reason::Code};
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{pipeline::BATCH_RECORDS, source::Opener as _, stop::Stop};
+use tenure_pipeline::pipeline::BATCH_RECORDS;
 use tenure_testbed::upstream::Upstream;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::Instant};
 use tokio_tungstenite::tungstenite::Message;

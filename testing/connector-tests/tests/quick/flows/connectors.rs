@@ -6,6 +6,11 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, ready};
+use tenure_connector::{
+    gauge::{Gauge, PipelinePhase},
+    sink::{ClaimError, FenceStates, FlowSink, SinkOpener},
+    stop::{Stop, StopSignal},
+};
 use tenure_document::{
     flow::{OnLeaseLoss::RideThrough, Reason, Spec, reason::Code},
     id::FlowId,
@@ -14,10 +19,7 @@ use tenure_document::{
 use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
     connectors::{Connectors, Setup},
-    gauge::{Gauge, PipelinePhase},
     pipeline::{BATCH_RECORDS, MAX_WINDOW_FACTOR},
-    sink::{ClaimError, FenceStates, FlowSink, SinkOpener},
-    stop::{Stop, StopSignal},
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::{

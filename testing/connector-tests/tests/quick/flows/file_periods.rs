@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
+use tenure_connector::stop::Stop;
 use tenure_document::flow::{OnLeaseLoss::RideThrough, Spec};
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::stop::Stop;
 
 use super::{
     live_stage::{AMPLE, LiveStage, advance},

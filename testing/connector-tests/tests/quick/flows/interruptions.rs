@@ -7,6 +7,12 @@ use std::{
 
 use rusqlite::Connection;
 use serde_json::{Value, json};
+use tenure_connector::{
+    gauge::Gauge,
+    sink::FlowSink,
+    stop::{Stop, StopSignal},
+    world::World,
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Spec, reason::Code},
     token::Token,
@@ -16,13 +22,7 @@ use tenure_flow_rules::{
     grant::{ClaimContext, Grant},
     supervisor::Exit,
 };
-use tenure_pipeline::{
-    connectors::{Connectors, Setup},
-    gauge::Gauge,
-    sink::FlowSink,
-    stop::{Stop, StopSignal},
-    world::World,
-};
+use tenure_pipeline::connectors::{Connectors, Setup};
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::{

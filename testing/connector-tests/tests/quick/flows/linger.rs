@@ -7,9 +7,10 @@ use tenure_codec::record::{
     Batch, Rejected,
     tap::{Redactor, Tap, TapListener},
 };
+use tenure_connector::stop::Stop;
 use tenure_document::flow::{OnLeaseLoss::RideThrough, Spec};
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{pipeline::BATCH_RECORDS, stop::Stop};
+use tenure_pipeline::pipeline::BATCH_RECORDS;
 
 use super::stage::Stage;
 use crate::support::{grant, spec};

@@ -8,6 +8,12 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use tenure_connector::{
+    gauge::Gauge,
+    stop::{Stop, StopSignal},
+    unsealing::Unsealing,
+    world::World,
+};
 use tenure_document::{
     flow::{OnLeaseLoss::RideThrough, Spec},
     moment::{Moment, Rng},
@@ -19,12 +25,8 @@ use tenure_flow_rules::{
 };
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
-    gauge::Gauge,
     pipeline::{self, LiveFeeds, Parts, memory::MemoryBudget},
     spool::memory::InMemorySpool,
-    stop::{Stop, StopSignal},
-    unsealing::Unsealing,
-    world::World,
 };
 use tenure_system::keyring::{KeySource, Keyring, KeysUnavailable};
 use tokio::{

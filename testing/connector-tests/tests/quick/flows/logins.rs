@@ -12,11 +12,11 @@ use ring::hmac;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 use tenure_codec::record::Position;
+use tenure_connector::source::{Opener, Source};
 use tenure_document::{
     flow::{Reason, Spec, reason::Code},
     percent,
 };
-use tenure_pipeline::source::{Opener, Source};
 use tenure_sources::opener::Sources;
 use tenure_system::access::FlowAccess;
 use tenure_testbed::{

@@ -8,13 +8,13 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::{Batch, Cell, Position, PositionTag, Row};
+use tenure_connector::sink::{ClaimError, Claimed, FlowSink, Pacing, PendingWrite, Written};
 use tenure_document::{
     flow::{Reason, reason::Code},
     id::FlowId,
     token::{Holder, Token},
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Pacing, PendingWrite, Written};
 use tokio::sync::oneshot;
 
 /// The events of a test, in order.

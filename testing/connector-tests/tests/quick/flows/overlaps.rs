@@ -15,6 +15,15 @@ use futures_util::{
 };
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
+use tenure_connector::{
+    gauge::Gauge,
+    sink::{
+        ClaimError, Claimed, FenceStates, FlowSink, PendingWrite, SinkOpener,
+        ledger::{GapTable, Ledger, LedgerError},
+    },
+    stop::{Stop, StopSignal},
+    world::World,
+};
 use tenure_document::{
     flow::{OnLeaseLoss::RideThrough, Reason, Spec},
     id::FlowId,
@@ -30,14 +39,7 @@ use tenure_flow_rules::{
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
     connectors::{Connectors, Setup},
-    gauge::Gauge,
     pipeline::{LiveFeeds, WarmUp},
-    sink::{
-        ClaimError, Claimed, FenceStates, FlowSink, PendingWrite, SinkOpener,
-        ledger::{GapTable, Ledger, LedgerError},
-    },
-    stop::{Stop, StopSignal},
-    world::World,
 };
 use tokio::{task::JoinHandle, time::Instant};
 

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+use tenure_connector::{gauge::PipelinePhase, stop::Stop};
 use tenure_document::{
     flow::{
         OnLeaseLoss::{RideThrough, Stop as Strict},
@@ -15,10 +16,8 @@ use tenure_document::{
 };
 use tenure_flow_rules::supervisor::Exit;
 use tenure_pipeline::{
-    gauge::PipelinePhase,
     pipeline,
     pipeline::{BATCH_BYTES, BATCH_RECORDS, Parts, memory::MemoryBudget},
-    stop::Stop,
 };
 
 use super::{

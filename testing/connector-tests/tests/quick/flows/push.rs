@@ -14,6 +14,10 @@ use tenure_codec::{
     decoder::Decoder,
     record::{Batch, Position},
 };
+use tenure_connector::{
+    push::{Checkpoints, NotAccepted, PushSink, Receiver},
+    sink::{FlowSink, Written},
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Reason},
     id::FlowId,
@@ -22,10 +26,6 @@ use tenure_document::{
 use tenure_flow_rules::{
     checkpoint::Checkpoint,
     grant::{Grant, Validity},
-};
-use tenure_pipeline::{
-    push::{Checkpoints, NotAccepted, PushSink, Receiver},
-    sink::{FlowSink, Written},
 };
 
 use super::stage::Clock;

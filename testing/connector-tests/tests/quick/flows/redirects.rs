@@ -1,8 +1,8 @@
 //! Tests redirects of WebSocket handshakes.
 
 use serde_json::{Value, json};
+use tenure_connector::source::Opener as _;
 use tenure_document::flow::Reason;
-use tenure_pipeline::source::Opener as _;
 use tenure_testbed::upstream::{Upstream, UpstreamClient, header};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 

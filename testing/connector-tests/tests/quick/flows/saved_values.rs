@@ -7,9 +7,9 @@ use std::sync::{
 
 use ring::hmac;
 use serde_json::{Value, json};
+use tenure_connector::source::Opener as _;
 use tenure_document::flow::{Reason, Spec};
 use tenure_net::transcript::{Transmission, listen};
-use tenure_pipeline::source::Opener as _;
 use tenure_sources::opener::Sources;
 use tenure_testbed::upstream::{Upstream, header};
 

@@ -15,6 +15,11 @@ use futures_util::{
 };
 use rusqlite::Connection;
 use serde_json::json;
+use tenure_connector::{
+    gauge::Gauge,
+    stop::{Stop, StopSignal},
+    world::World,
+};
 use tenure_document::{
     flow::OnLeaseLoss::RideThrough,
     moment::{Moment, Rng},
@@ -26,10 +31,7 @@ use tenure_flow_rules::{
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
     connectors::{Connectors, Setup},
-    gauge::Gauge,
     pipeline::LiveFeeds,
-    stop::{Stop, StopSignal},
-    world::World,
 };
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};

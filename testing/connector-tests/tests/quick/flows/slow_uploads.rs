@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use tenure_connector::world::World;
 use tenure_document::flow::OnLeaseLoss::RideThrough;
 use tenure_flow_rules::file_pace::SHORT_FILE_PERIOD;
-use tenure_pipeline::{pipeline::memory::MemoryBudget, world::World};
+use tenure_pipeline::pipeline::memory::MemoryBudget;
 
 use super::{
     model::{Log, ModelSink},

@@ -12,9 +12,9 @@ use std::{
 use futures_util::{SinkExt, StreamExt};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tenure_codec::record::Position;
+use tenure_connector::source::{End, Opener, Source};
 use tenure_document::flow::{Reason, Spec, reason::Code};
 use tenure_net::reach::ApprovedNetworks;
-use tenure_pipeline::source::{End, Opener, Source};
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::upstream::Upstream;
 use tokio::{

@@ -13,18 +13,20 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
+use tenure_connector::{
+    gauge::Gauge,
+    source::{Chunk, End, Opener, Source},
+    stop::StopSignal,
+    world::World,
+};
 use tenure_document::{
     flow::{Reason, Spec, reason::Code},
     moment::Moment,
 };
 use tenure_flow_rules::{grant::Grant, supervisor::Exit};
 use tenure_pipeline::{
-    gauge::Gauge,
     pipeline,
     pipeline::{Parts, memory::MemoryBudget},
-    source::{Chunk, End, Opener, Source},
-    stop::StopSignal,
-    world::World,
 };
 use tokio::sync::oneshot;
 

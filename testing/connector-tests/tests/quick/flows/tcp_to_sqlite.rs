@@ -12,6 +12,11 @@ use std::{
 };
 
 use rusqlite::{Connection, OpenFlags};
+use tenure_connector::{
+    gauge::Gauge,
+    stop::{Stop, StopSignal},
+    world::World,
+};
 use tenure_document::{
     flow::{
         OnLeaseLoss::{self, RideThrough, Stop as Strict},
@@ -22,12 +27,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::{grant::Grant, supervisor::Exit};
-use tenure_pipeline::{
-    connectors::{Connectors, Setup},
-    gauge::Gauge,
-    stop::{Stop, StopSignal},
-    world::World,
-};
+use tenure_pipeline::connectors::{Connectors, Setup};
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::upstream::Upstream;

@@ -5,6 +5,13 @@ use std::sync::{Arc, Mutex, atomic::Ordering};
 use futures_util::future::{BoxFuture, ready};
 use serde_json::{Value, json};
 use tenure_codec::record::Position;
+use tenure_connector::{
+    gauge::Gauge,
+    sink::{FenceStates, FlowSink, SinkOpener},
+    source::{Opener, Source},
+    stop::{Stop, StopSignal},
+    world::World,
+};
 use tenure_document::{
     flow::{OnLeaseLoss::RideThrough, Reason, Spec, reason::Code},
     id::FlowId,
@@ -19,12 +26,7 @@ use tenure_flow_rules::{
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs, MAX_BACKLOG_MEMORY_BYTES},
     connectors::{Connectors, Setup},
-    gauge::Gauge,
     pipeline::{LiveFeeds, WarmTotals, WarmUp},
-    sink::{FenceStates, FlowSink, SinkOpener},
-    source::{Opener, Source},
-    stop::{Stop, StopSignal},
-    world::World,
 };
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::{io::AsyncWriteExt, task::JoinHandle, time::Instant};

@@ -3,8 +3,8 @@
 use rusqlite::types::Value as Stored;
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
+use tenure_connector::sink::Written;
 use tenure_document::flow::reason::Code;
-use tenure_pipeline::sink::Written;
 
 use super::File;
 

@@ -3,8 +3,8 @@
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
+use tenure_connector::sink::Written;
 use tenure_document::flow::reason::Code;
-use tenure_pipeline::sink::Written;
 
 use super::File;
 use crate::support::sinks::{Database, claimed, committed, first_claim, first_claims, open, rows, sinks, spec, write};

@@ -3,7 +3,7 @@
 use std::{fs, sync::Arc, time::Duration};
 
 use tenure_codec::record::RejectedId;
-use tenure_pipeline::sink::{archive::RejectedOrder, ledger::LedgerError};
+use tenure_connector::sink::{archive::RejectedOrder, ledger::LedgerError};
 use tenure_sinks::registry::Sinks;
 
 use super::File;

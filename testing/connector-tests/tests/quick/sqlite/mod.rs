@@ -12,13 +12,13 @@ use std::sync::Arc;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell, MAX_REJECTED_PER_FLOW};
+use tenure_connector::{
+    sink::{ClaimError, FlowSink, Written},
+    world::World,
+};
 use tenure_document::{
     flow::{OnLeaseLoss, reason::Code},
     moment::Moment,
-};
-use tenure_pipeline::{
-    sink::{ClaimError, FlowSink, Written},
-    world::World,
 };
 use tenure_sinks::registry::Sinks;
 

@@ -5,8 +5,8 @@ use std::{fs, sync::Arc, time::Duration};
 
 use rusqlite::Connection;
 use serde_json::json;
+use tenure_connector::sink::Written;
 use tenure_document::flow::reason::Code;
-use tenure_pipeline::sink::Written;
 
 use super::File;
 use crate::support::{

@@ -4,7 +4,7 @@ use std::{env, fs, io::Write as _, process::Child, time::Duration};
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell, Position};
-use tenure_pipeline::sink::Written;
+use tenure_connector::sink::Written;
 
 use super::File;
 use crate::support::{

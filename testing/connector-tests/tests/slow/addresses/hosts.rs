@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
+use tenure_connector::sink::{FlowSink, Written};
 use tenure_document::{flow::OnLeaseLoss, moment::Moment};
 use tenure_flow_rules::grant::Grant;
-use tenure_pipeline::sink::{FlowSink, Written};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::server::Postgres;
 

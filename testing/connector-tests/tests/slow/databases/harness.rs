@@ -9,6 +9,10 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use tenure_connector::{
+    gauge::Gauge,
+    stop::{Stop, StopSignal},
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Reason, Spec},
     id::FlowId,
@@ -19,11 +23,7 @@ use tenure_flow_rules::{
     grant::{Grant, Validity},
     supervisor::Exit,
 };
-use tenure_pipeline::{
-    connectors::{Connectors, Setup},
-    gauge::Gauge,
-    stop::{Stop, StopSignal},
-};
+use tenure_pipeline::connectors::{Connectors, Setup};
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_testbed::{feed::RecordFeed, server::Postgres};

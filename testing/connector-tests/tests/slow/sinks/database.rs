@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Value, json};
-use tenure_pipeline::sink::FlowSink;
+use tenure_connector::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::server::Postgres;
 

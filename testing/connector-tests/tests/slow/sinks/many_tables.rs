@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::join_all;
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
-use tenure_pipeline::sink::Written;
+use tenure_connector::sink::Written;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::proxy::{FaultProxy, Towards};
 

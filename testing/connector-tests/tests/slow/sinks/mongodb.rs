@@ -17,7 +17,7 @@ use mongodb::{
     bson::{Bson, Document, doc},
 };
 use serde_json::{Value, json};
-use tenure_pipeline::sink::FlowSink;
+use tenure_connector::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::mongodb::MongoDb;
 use tokio::runtime::Runtime;

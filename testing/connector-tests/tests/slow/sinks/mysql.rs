@@ -30,7 +30,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tenure_pipeline::sink::FlowSink;
+use tenure_connector::sink::FlowSink;
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::mysql::{MySqlFlavour, MySqlServer};
 

@@ -7,9 +7,9 @@ use std::{
 
 use futures_util::future::join_all;
 use tenure_codec::record::{Batch, Position, RecordHash};
+use tenure_connector::sink::{ClaimError, Written};
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::grant::Grant;
-use tenure_pipeline::sink::{ClaimError, Written};
 use tenure_testbed::{pooler::PgBouncer, size::size};
 
 use super::{

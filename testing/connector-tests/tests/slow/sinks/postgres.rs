@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell, MAX_REJECTED_PER_FLOW};
+use tenure_connector::sink::{ClaimError, Written};
 use tenure_document::flow::reason::Code;
-use tenure_pipeline::sink::{ClaimError, Written};
 use tenure_testbed::server::Postgres;
 
 use super::database::{Db, server};

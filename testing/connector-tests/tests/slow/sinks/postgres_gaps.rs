@@ -6,14 +6,14 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use tenure_connector::{
+    sink::{FlowSink, archive::StoredGaps, ledger::LedgerError},
+    world::World,
+};
 use tenure_document::id::FlowId;
 use tenure_flow_rules::{
     gap::{GapEvent, GapKind, MAX_GAPS_PER_FLOW, ResumeEvidence},
     grant::Grant,
-};
-use tenure_pipeline::{
-    sink::{FlowSink, archive::StoredGaps, ledger::LedgerError},
-    world::World,
 };
 use tenure_testbed::{pooler::PgBouncer, size::size};
 

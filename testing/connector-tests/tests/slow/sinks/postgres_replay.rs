@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tenure_codec::record::Batch;
-use tenure_document::id::FlowId;
-use tenure_pipeline::sink::{
+use tenure_connector::sink::{
     FlowSink,
     archive::{RejectedOrder, StoredRejected},
 };
+use tenure_document::id::FlowId;
 
 use super::database::{Db, with_role};
 use crate::support::{

@@ -17,8 +17,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
+use tenure_connector::{sink::FlowSink, world::World};
 use tenure_document::moment::Moment;
-use tenure_pipeline::{sink::FlowSink, world::World};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::{
     minio::{ACCESS_KEY, Minio, SECRET_KEY},

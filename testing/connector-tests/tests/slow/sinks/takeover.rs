@@ -3,11 +3,11 @@
 use std::{cell::Cell, time::Instant};
 
 use futures_util::future::join_all;
+use tenure_connector::{sink::Written, world::World};
 use tenure_document::{
     flow::{OnLeaseLoss, reason::Code},
     moment::Moment,
 };
-use tenure_pipeline::{sink::Written, world::World};
 
 use super::database::Db;
 use crate::support::{

@@ -11,6 +11,7 @@ use tenure_codec::{
     decoder::{FrameDecoder, ReplayProof},
     record::Batch,
 };
+use tenure_connector::world::World;
 use tenure_document::moment::Moment;
 use tenure_flow_rules::backlog::{POSITION_SEARCH_TIMEOUT, PositionSearch};
 
@@ -19,7 +20,6 @@ use crate::{
     backlog::{Bookmark, Offset},
     entries::{EntryQueue, FeedEntry},
     pipeline::Parts,
-    world::World,
 };
 
 /// A search in progress.

@@ -7,6 +7,10 @@ use std::{
     task::{Poll, ready},
 };
 
+use tenure_connector::{
+    source::{Ending, Opener},
+    world::{World, run_until_stalled},
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Reason, Spec, reason::Code},
     token::Holder,
@@ -25,8 +29,6 @@ use crate::{
         events::{EventSender, EventTracker},
         window_pool::PooledWindow,
     },
-    source::{Ending, Opener},
-    world::{World, run_until_stalled},
 };
 
 /// Maximum number of bytes that a reader takes from its connection when it is closed. By default, Linux buffers up to

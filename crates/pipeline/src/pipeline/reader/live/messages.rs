@@ -2,6 +2,7 @@
 
 use std::task::{Context, Poll, ready};
 
+use tenure_connector::source::{Chunk, End, MessageContent};
 use tenure_document::flow::Reason;
 
 use super::LiveReader;
@@ -9,7 +10,6 @@ use crate::{
     backlog::{Appending, BLOCK_BYTES},
     entries::{BrokerEntry, FeedEntry, StoredMetadata, split},
     pipeline::reader::{connection::Connection, messages::MAX_MESSAGES_PER_STEP},
-    source::{Chunk, End, MessageContent},
 };
 
 fn push(new: &mut Appending, entry: &BrokerEntry, arrived: i64) {

@@ -1,4 +1,4 @@
-//! Releases a live reader's [`HeldReplies`](crate::source::HeldReplies) once their messages have left the backlog.
+//! Releases a live reader's [`HeldReplies`](tenure_connector::source::HeldReplies) once their messages have left the backlog.
 
 use std::collections::VecDeque;
 

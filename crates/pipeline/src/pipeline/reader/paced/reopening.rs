@@ -6,6 +6,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use tenure_connector::gauge::PipelinePhase;
 use tenure_document::flow::{Reason, guarantees::sends_position, reason::Code};
 use tenure_flow_rules::{
     attempts::{Delivered, NextAttempt},
@@ -14,13 +15,10 @@ use tenure_flow_rules::{
 };
 
 use super::PacedReader;
-use crate::{
-    gauge::PipelinePhase,
-    pipeline::{
-        Parts,
-        reader::connection::{Step, Turn},
-        writer::Writer,
-    },
+use crate::pipeline::{
+    Parts,
+    reader::connection::{Step, Turn},
+    writer::Writer,
 };
 
 /// When a paced reader opens its source again. In any other case its pipeline ends, and the node starts another one.

@@ -4,8 +4,8 @@ use std::{fs, sync::atomic::Ordering};
 
 use serde_json::json;
 use tempfile::TempDir;
+use tenure_connector::{gauge::PipelinePhase, stop::Stop};
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{gauge::PipelinePhase, stop::Stop};
 use tenure_sinks::registry::{BodyFileSettings, Sinks};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

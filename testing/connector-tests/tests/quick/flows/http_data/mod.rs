@@ -11,18 +11,18 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tenure_connector::{
+    gauge::{Gauge, PipelinePhase},
+    outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody},
+    stop::StopSignal,
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Reason},
     id::FlowId,
     moment::Moment,
 };
 use tenure_flow_rules::{grant::Validity, supervisor::Exit};
-use tenure_pipeline::{
-    connectors::{Connectors, Setup},
-    gauge::{Gauge, PipelinePhase},
-    outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody},
-    stop::StopSignal,
-};
+use tenure_pipeline::connectors::{Connectors, Setup};
 use tenure_sinks::registry::Sinks;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -11,13 +11,10 @@ use std::{
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tenure_connector::{stop::StopSignal, world::World as _};
 use tenure_document::flow::OnLeaseLoss::RideThrough;
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{
-    connectors::{Connectors, Setup},
-    stop::StopSignal,
-    world::World as _,
-};
+use tenure_pipeline::connectors::{Connectors, Setup};
 use tenure_sinks::registry::Sinks;
 use tenure_testbed::upstream::Upstream;
 use tokio::time::timeout;

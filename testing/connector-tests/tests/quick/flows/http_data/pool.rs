@@ -16,13 +16,13 @@ use hyper::{
     body::{Body, Frame},
 };
 use serde_json::{Value, json};
+use tenure_connector::source::Opener as _;
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_net::{
     http::{ConnectionPool, HttpClient, IDLE_TIMEOUT, RequestBody, Route, Timeouts},
     oauth2::{ClientCredentials, TokenClient, TokenRequest},
     reach::Reach,
 };
-use tenure_pipeline::source::Opener as _;
 use tenure_testbed::upstream::{Upstream, UpstreamClient, header};
 use tokio::{io::AsyncWriteExt as _, runtime::Builder, sync::mpsc, time::timeout};
 

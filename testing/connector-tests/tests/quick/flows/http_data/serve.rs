@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
-use tenure_document::{flow::reason::Code, moment::Moment};
-use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{
+use tenure_connector::{
     outlets::{ReadRefusal, ReadRequest, ServedBody},
     stop::Stop,
     world::World as _,
 };
+use tenure_document::{flow::reason::Code, moment::Moment};
+use tenure_flow_rules::supervisor::Exit;
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpListener, TcpStream},

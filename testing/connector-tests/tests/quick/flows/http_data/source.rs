@@ -6,9 +6,9 @@ use std::sync::{
 };
 
 use serde_json::json;
+use tenure_connector::outlets::ReadRefusal;
 use tenure_document::flow::reason::Code;
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::outlets::ReadRefusal;
 use tenure_testbed::upstream::Upstream;
 
 use super::{Run, finite, responding, response, rest};

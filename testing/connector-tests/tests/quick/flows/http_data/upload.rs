@@ -3,9 +3,9 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use serde_json::{Value, json};
+use tenure_connector::{stop::Stop, world::World as _};
 use tenure_document::moment::Moment;
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{stop::Stop, world::World as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

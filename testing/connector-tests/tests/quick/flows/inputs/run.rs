@@ -8,15 +8,13 @@ use std::{
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tenure_connector::stop::StopSignal;
 use tenure_document::{
     flow::{OnLeaseLoss, reason::Code},
     moment::Moment,
 };
 use tenure_flow_rules::supervisor::Exit;
-use tenure_pipeline::{
-    connectors::{Connectors, Setup},
-    stop::StopSignal,
-};
+use tenure_pipeline::connectors::{Connectors, Setup};
 use tenure_sinks::registry::Sinks;
 use tokio::{task::JoinHandle, time::sleep};
 

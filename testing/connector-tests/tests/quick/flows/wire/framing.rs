@@ -1,7 +1,7 @@
 //! Tests that `expect` and `answers` split a stream as the codec does.
 
 use serde_json::json;
-use tenure_pipeline::source::Opener as _;
+use tenure_connector::source::Opener as _;
 use tenure_testbed::upstream::Upstream;
 
 use crate::{

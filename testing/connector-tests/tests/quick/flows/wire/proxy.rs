@@ -8,10 +8,10 @@ use std::{
 
 use futures_util::SinkExt as _;
 use serde_json::{Value, json};
+use tenure_connector::source::Opener as _;
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::upstream::Limit;
 use tenure_net::{transcript, transcript::Transmission};
-use tenure_pipeline::source::Opener as _;
 use tokio::{
     io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional},
     net::{TcpListener, TcpStream},

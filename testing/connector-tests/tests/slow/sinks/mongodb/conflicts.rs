@@ -3,7 +3,7 @@
 use mongodb::bson::{Bson, Document, doc};
 use serde_json::{Value, json};
 use tenure_codec::record::{Batch, Cell};
-use tenure_pipeline::sink::{ClaimError, Written};
+use tenure_connector::sink::{ClaimError, Written};
 use tenure_sinks::registry::Sinks;
 
 use super::{Mongo, SERVER, records::records};

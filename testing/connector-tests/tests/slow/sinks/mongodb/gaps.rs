@@ -1,7 +1,7 @@
 //! Tests what is particular to MongoDB about the gap ledger and about reading rejected records.
 
 use mongodb::bson::{DateTime, Document, doc, oid::ObjectId};
-use tenure_pipeline::sink::{archive::RejectedOrder, ledger::LedgerError};
+use tenure_connector::sink::{archive::RejectedOrder, ledger::LedgerError};
 use tenure_testbed::mongodb::{DocumentDb, MongoDb};
 
 use super::{Mongo, SERVER};

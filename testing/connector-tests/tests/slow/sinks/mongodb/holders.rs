@@ -11,7 +11,7 @@ use mongodb::{
     bson::{Document, doc},
 };
 use rustix::process::{Pid, Signal};
-use tenure_pipeline::sink::Written;
+use tenure_connector::sink::Written;
 use tenure_testbed::{mongodb::MongoDb, this_binary};
 
 use super::{Mongo, SERVER};

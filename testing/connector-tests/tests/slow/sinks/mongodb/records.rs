@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mongodb::bson::{Decimal128, doc};
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell, MAX_REJECTED_PER_FLOW};
-use tenure_pipeline::sink::{ClaimError, FlowSink, Written};
+use tenure_connector::sink::{ClaimError, FlowSink, Written};
 use tenure_sinks::registry::Sinks;
 
 use super::{Mongo, SERVER};

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use mongodb::bson::{Document, doc};
 use rustix::process::Signal;
-use tenure_document::flow::{OnLeaseLoss, reason::Code};
-use tenure_flow_rules::grant::{Grant, Validity};
-use tenure_pipeline::{
+use tenure_connector::{
     sink::{ClaimError, Written},
     world::World,
 };
+use tenure_document::flow::{OnLeaseLoss, reason::Code};
+use tenure_flow_rules::grant::{Grant, Validity};
 use tenure_testbed::mongodb::MongoDb;
 
 use super::{Mongo, SERVER};

@@ -3,8 +3,8 @@
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 use tenure_codec::record::MAX_REJECTED_PER_FLOW;
+use tenure_connector::committer::MAX_CONSECUTIVE_REJECTED;
 use tenure_document::flow::reason::Code;
-use tenure_pipeline::committer::MAX_CONSECUTIVE_REJECTED;
 
 use super::Schema;
 use crate::support::{

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use serde_json::json;
-use tenure_pipeline::sink::{ClaimError, Written, archive::RejectedOrder};
+use tenure_connector::sink::{ClaimError, Written, archive::RejectedOrder};
 use tenure_testbed::size::size;
 
 use super::{Lake, SERVER};

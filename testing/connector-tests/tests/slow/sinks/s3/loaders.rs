@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde_json::json;
 use tenure_codec::record::Batch;
+use tenure_connector::sink::FlowSink;
 use tenure_document::{flow::reason::Code, moment::Moment};
 use tenure_flow_rules::grant::{Grant, Validity};
-use tenure_pipeline::sink::FlowSink;
 
 use super::{Lake, SERVER, STATE, SteppedClock, holders::STEPS};
 use crate::{

@@ -3,9 +3,9 @@
 use std::{ops::RangeInclusive, sync::Arc};
 
 use serde_json::{Value, json};
+use tenure_connector::sink::{ClaimError, archive::RejectedOrder};
 use tenure_document::moment::Moment;
 use tenure_flow_rules::grant::{Grant, Validity};
-use tenure_pipeline::sink::{ClaimError, archive::RejectedOrder};
 
 use super::{Lake, SERVER, STATE, SteppedClock, loaders::assert_notice};
 use crate::support::{

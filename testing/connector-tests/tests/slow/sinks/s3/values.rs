@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use tenure_codec::record::{Batch, Cell};
-use tenure_pipeline::committer::MAX_CONSECUTIVE_REJECTED;
+use tenure_connector::committer::MAX_CONSECUTIVE_REJECTED;
 
 use super::{Lake, SERVER};
 use crate::support::sinks::{assert_refuses, committed, failure, first_claim, text_rows, write};

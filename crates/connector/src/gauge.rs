@@ -75,7 +75,7 @@ pub struct Gauge {
     /// One more than the value of [`Gauge::lag`], or 0 if there is none.
     lag: AtomicU64,
     /// The node's histogram of commit latencies, if this flow contributes to it.
-    pub(crate) commit_latencies: Option<Arc<Latencies>>,
+    pub commit_latencies: Option<Arc<Latencies>>,
     sink: OnceLock<Arc<dyn SinkStatus>>,
     position: Mutex<Option<Position>>,
     excerpts: Mutex<Option<Box<Excerpts>>>,
@@ -111,7 +111,8 @@ pub struct Recalled {
 }
 
 impl Recalled {
-    pub(crate) fn of(gap: &Gap, clock: SinkClock) -> Recalled {
+    /// Reads a stored gap with the clock of its sink.
+    pub fn of(gap: &Gap, clock: SinkClock) -> Recalled {
         let age = |since: i64| Duration::from_millis((clock.sink - since).max(0) as u64);
         let gap_age = gap.ended_at.is_none().then(|| age(gap.started_at));
         Recalled { at: clock.node, last_commit_age: gap.last_commit_at.map(age), kind: gap.kind, gap_age }
@@ -167,7 +168,8 @@ impl ConditionTimer {
         }
     }
 
-    pub(crate) fn is_started(&self) -> bool {
+    /// Returns whether the condition is true.
+    pub fn is_started(&self) -> bool {
         self.0.load(Ordering::Relaxed) != 0
     }
 
@@ -243,7 +245,9 @@ impl Gauge {
         Some(Moment(self.last_data.swap(0, Ordering::Relaxed))).filter(|at| at.0 > 0)
     }
 
-    pub(crate) fn set_last_data(&self, at: Moment) {
+    /// Notes when the source last delivered data.
+    #[inline]
+    pub fn set_last_data(&self, at: Moment) {
         self.last_data.store(at.0, Ordering::Relaxed);
     }
 
@@ -311,7 +315,8 @@ impl Gauge {
         self.read(Excerpt::RecordedLosses, |it| it.losses_recorded)
     }
 
-    pub(crate) fn note_recorded_loss(&self) {
+    /// Counts a loss that the gap ledger has recorded.
+    pub fn note_recorded_loss(&self) {
         self.excerpts().get_or_insert_default().losses_recorded += 1;
         self.mark(Excerpt::RecordedLosses, true);
     }
@@ -345,7 +350,8 @@ impl Gauge {
         self.excerpts().as_ref()?.findings.as_deref().cloned()
     }
 
-    pub(crate) fn set_findings(&self, findings: Option<DataFindings>) {
+    /// Replaces what the monitors have found in the data.
+    pub fn set_findings(&self, findings: Option<DataFindings>) {
         if findings.is_some() || self.has_findings() {
             self.mark(Excerpt::Findings, findings.is_some());
             self.excerpts().get_or_insert_default().findings = findings.map(Box::new);
@@ -357,7 +363,8 @@ impl Gauge {
         self.excerpts().as_ref()?.left_rejected
     }
 
-    pub(crate) fn set_left_rejected(&self, count: u64) {
+    /// Notes how many rejected records remain, unless there are none.
+    pub fn set_left_rejected(&self, count: u64) {
         if let Some(count) = NonZeroU32::new(count.try_into().unwrap_or(u32::MAX)) {
             self.excerpts().get_or_insert_default().left_rejected = Some(count);
         }
@@ -368,7 +375,8 @@ impl Gauge {
         self.excerpts().as_ref()?.rejected.clone()
     }
 
-    pub(crate) fn set_last_rejected(&self, quote: String) {
+    /// Keeps a quote of the latest rejected record.
+    pub fn set_last_rejected(&self, quote: String) {
         self.excerpts().get_or_insert_default().rejected = Some(quote);
     }
 
@@ -381,12 +389,15 @@ impl Gauge {
         excerpts.get_or_insert_default().tap = tap;
     }
 
+    /// True while a user watches the raw records.
     #[inline]
-    pub(crate) fn wants_raw(&self) -> bool {
+    pub fn wants_raw(&self) -> bool {
         self.has(Excerpt::RawTap)
     }
 
-    pub(crate) fn tap(&self) -> Tap {
+    /// Returns the tap that shows a batch to the users who watch the flow.
+    #[inline]
+    pub fn tap(&self) -> Tap {
         if !self.has(Excerpt::Tap) {
             return Tap::default();
         }

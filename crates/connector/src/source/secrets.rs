@@ -71,7 +71,7 @@ impl SourceSecrets {
     }
 
     /// Returns the secrets whose values are in the unsealed `spec` itself, and which every node therefore knows.
-    pub(crate) fn written_in(spec: &Spec) -> SourceSecrets {
+    pub fn written_in(spec: &Spec) -> SourceSecrets {
         let written = spec.source_secrets().into_iter().filter(|(_, place)| matches!(place, Secret::Value(_)));
         let known = |(name, place)| Some(Known { value: secret::resolve(&place).ok()?, name, place: Some(place) });
         SourceSecrets(written.filter_map(known).collect())
@@ -145,7 +145,7 @@ impl SourceSecrets {
     }
 
     /// Returns a function that applies [`SourceSecrets::redact`].
-    pub(crate) fn redactor(&self) -> Redactor {
+    pub fn redactor(&self) -> Redactor {
         let secrets = self.clone();
         Arc::new(move |text| secrets.redact(text))
     }

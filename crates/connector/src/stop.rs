@@ -72,12 +72,14 @@ impl StopSignal {
         self.get()
     }
 
-    pub(crate) fn prefetch(&self) {
+    /// Starts to load the signal into the processor's caches.
+    #[inline]
+    pub fn prefetch(&self) {
         prefetch(&*self.0);
     }
 
     /// Wakes the task that watches the signal, without requesting anything.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         self.0.watcher.wake();
     }
 

@@ -1,7 +1,7 @@
 //! The contract of a sink, which stores records durably and checks the fence as it does so.
 
 pub mod archive;
-pub(crate) mod commits;
+pub mod commits;
 pub mod driver;
 pub mod label;
 pub mod ledger;

@@ -54,7 +54,7 @@ pub async fn validity_ended(world: &dyn World, until: Option<&Validity>) {
 
 /// Polls `work` until it has to wait for something, and then drops it. Work that only yields to other tasks is
 /// polled again, so it must limit its own steps.
-pub(crate) fn run_until_stalled(work: impl Future<Output = ()>) {
+pub fn run_until_stalled(work: impl Future<Output = ()>) {
     struct WakeFlag(AtomicBool);
 
     impl Wake for WakeFlag {

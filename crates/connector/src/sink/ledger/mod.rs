@@ -149,7 +149,7 @@ impl Ledger {
     }
 
     /// Compares the flow's next claim with `commits`, and notes the flow's gaps there.
-    pub(crate) fn track(&self, flow: &FlowId, commits: &Arc<FlowCommits>) {
+    pub fn track(&self, flow: &FlowId, commits: &Arc<FlowCommits>) {
         let mut all = self.0.commits.lock();
         if all.len() == all.capacity() {
             all.retain(|_, other| other.strong_count() > 0);
@@ -158,7 +158,7 @@ impl Ledger {
     }
 
     /// Notifies `changes` of each event of the flow, other than the progress of a backfill.
-    pub(crate) fn watch(&self, flow: &FlowId, changes: &Arc<Notify>) {
+    pub fn watch(&self, flow: &FlowId, changes: &Arc<Notify>) {
         let mut all = self.0.watchers.lock();
         if all.len() == all.capacity() {
             all.retain(|_, other| other.strong_count() > 0);
@@ -182,7 +182,7 @@ impl Ledger {
     }
 
     /// Records a loss if the flow's tables were created after its last commit.
-    pub(crate) fn report_creation(&self, flow: &FlowId, commits: &FlowCommits) {
+    pub fn report_creation(&self, flow: &FlowId, commits: &FlowCommits) {
         let found = commits.after_creation(&self.0.created.lock());
         if let Some((token, event)) = found {
             self.push(flow.clone(), LedgerJob::Record(token, event, self.0.world.now(), commits.gauge.clone()));
@@ -226,29 +226,29 @@ impl Ledger {
     }
 
     /// Like [`Ledger::record`], for an event that may show a loss. See [`Gauge::losses_recorded`].
-    pub(crate) fn record_loss(&self, grant: &Grant, event: GapEvent, gauge: &Arc<Gauge>) {
+    pub fn record_loss(&self, grant: &Grant, event: GapEvent, gauge: &Arc<Gauge>) {
         self.push(grant.flow.clone(), LedgerJob::Record(grant.token, event, self.0.world.now(), Arc::downgrade(gauge)));
     }
 
     /// Copies what the ledger knows about the flow's earlier runs to `gauge`, once the queued events are written.
-    pub(crate) fn recall(&self, flow: &FlowId, gauge: &Arc<Gauge>) {
+    pub fn recall(&self, flow: &FlowId, gauge: &Arc<Gauge>) {
         self.push(flow.clone(), LedgerJob::Recall(Arc::downgrade(gauge.recall_slot())));
     }
 
     /// True if events of the flow are waiting for a ledger that is in use.
-    pub(crate) fn is_behind(&self, flow: &FlowId) -> bool {
+    pub fn is_behind(&self, flow: &FlowId) -> bool {
         let queue = self.queue();
         queue.unavailable.is_none() && queue.unwritten.contains_key(flow)
     }
 
     /// True if one of those events reports a loss, which no later holder of the flow could detect.
-    pub(crate) fn has_unwritten_loss(&self, flow: &FlowId) -> bool {
+    pub fn has_unwritten_loss(&self, flow: &FlowId) -> bool {
         self.queue().unwritten.get(flow).is_some_and(|unwritten| unwritten.losses > 0)
     }
 
     /// Keeps the flow's sink open until its events are written, so that its next run uses this ledger too. A second
     /// ledger could write first, and the events of the earlier run would then be ignored.
-    pub(crate) fn keep_open(&self, flow: &FlowId, sink: &Arc<dyn FlowSink>) {
+    pub fn keep_open(&self, flow: &FlowId, sink: &Arc<dyn FlowSink>) {
         let mut queue = self.queue();
         if queue.unavailable.is_none()
             && let Some(unwritten) = queue.unwritten.get_mut(flow)

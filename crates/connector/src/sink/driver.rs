@@ -17,7 +17,7 @@ use crate::{
     world::World,
 };
 
-/// Runs a flow in place of [`pipeline::run`](crate::pipeline::run). Such a flow has no fence, so it is always strict.
+/// Runs a flow in place of the pipeline. Such a flow has no fence, so it is always strict.
 pub trait FlowDriver: Send + Sync {
     /// Runs the flow once. The flow is stopped by dropping the future, after which it must send nothing more.
     fn run<'a>(&'a self, flow: &'a DrivenFlow) -> BoxFuture<'a, Exit>;
@@ -40,7 +40,8 @@ pub struct DrivenFlow {
     pub world: Arc<dyn World>,
     /// The flow's counters and phase.
     pub gauge: Arc<Gauge>,
-    pub(crate) on_phase: OnPhase,
+    /// Reports each change of the flow's phase.
+    pub on_phase: OnPhase,
     /// Runs the flow's ordinary pipeline.
     pub run_pipeline: RunPipeline,
 }

@@ -62,7 +62,7 @@ impl Commits {
     }
 
     /// Checks the flows for as long as the node runs.
-    pub(crate) async fn watch(self: Arc<Self>, sinks: Arc<dyn SinkOpener>, world: Arc<dyn World>) {
+    pub async fn watch(self: Arc<Self>, sinks: Arc<dyn SinkOpener>, world: Arc<dyn World>) {
         loop {
             world.timeout(SCAN_INTERVAL, self.has_suspect.notified()).await;
             for checks in self.due(world.now()).into_values() {

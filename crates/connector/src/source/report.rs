@@ -23,13 +23,14 @@ pub struct SourceReport {
 
 impl SourceReport {
     /// Adds a later report to this one.
-    pub(crate) fn merge(&mut self, later: SourceReport) {
+    pub fn merge(&mut self, later: SourceReport) {
         self.filtered += later.filtered;
         self.filtered_bytes += later.filtered_bytes;
         self.problem = later.problem.or(self.problem.take());
     }
 
-    pub(crate) fn add_to(self, gauge: &Gauge) {
+    /// Adds the report to the flow's counters.
+    pub fn add_to(self, gauge: &Gauge) {
         if self.filtered > 0 {
             gauge.filtered.fetch_add(self.filtered, Ordering::Relaxed);
             gauge.bytes.fetch_add(self.filtered_bytes, Ordering::Relaxed);

@@ -40,7 +40,7 @@ struct HistoryRead {
 impl Ledger {
     /// Reads the flow's gaps, including all that were written before this call. `archive` must belong to this
     /// ledger's database.
-    pub(crate) fn history(
+    pub fn history(
         &self,
         flow: &FlowId,
         archive: Arc<dyn Archive>,
@@ -58,7 +58,7 @@ impl Ledger {
 
     /// Reads the flow's gaps once its queued events are written, and retries until the result is dropped. The query runs
     /// in a task of its own, because a pipeline polls nothing else while it waits to send its next request.
-    pub(crate) fn read_back(&self, flow: &FlowId, archive: Arc<dyn Archive>) -> BoxFuture<'static, Vec<Gap>> {
+    pub fn read_back(&self, flow: &FlowId, archive: Arc<dyn Archive>) -> BoxFuture<'static, Vec<Gap>> {
         let (ledger, flow, (sender, receiver)) = (self.clone(), flow.clone(), oneshot::channel());
         self.0.world.spawn(Box::pin(async move {
             while !sender.is_closed() {

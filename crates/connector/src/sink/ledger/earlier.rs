@@ -22,7 +22,7 @@ const READ_MARGIN_MS: i64 = 60_000;
 
 impl Ledger {
     /// Like [`Ledger::record_loss`], for an event that [revises](GapEvent::revise) earlier gaps. Those are read from `archive`.
-    pub(crate) fn revise(&self, grant: &Grant, event: GapEvent, gauge: &Arc<Gauge>, archive: Arc<dyn Archive>) {
+    pub fn revise(&self, grant: &Grant, event: GapEvent, gauge: &Arc<Gauge>, archive: Arc<dyn Archive>) {
         let job = LedgerJob::Record(grant.token, event, self.0.world.now(), Arc::downgrade(gauge));
         self.push_with_archive(grant.flow.clone(), job, Some(archive));
     }

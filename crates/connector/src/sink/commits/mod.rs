@@ -53,7 +53,7 @@ const MAX_KEPT_GAPS: usize = 8;
 
 /// The commits of all flows of a node.
 #[derive(Default)]
-pub(crate) struct Commits {
+pub struct Commits {
     flows: Mutex<BTreeMap<FlowId, Arc<FlowCommits>>>,
     copied_bytes: AtomicUsize,
     /// The databases in which a flow has found a loss since the last check.
@@ -62,7 +62,7 @@ pub(crate) struct Commits {
 }
 
 /// The commits of one flow, across the runs of its pipeline on this node.
-pub(crate) struct FlowCommits {
+pub struct FlowCommits {
     node: Weak<Commits>,
     /// The gauge of the latest run, which must learn of recorded losses.
     pub(super) gauge: Weak<Gauge>,
@@ -131,7 +131,7 @@ impl std::fmt::Debug for Commits {
 
 impl Commits {
     /// Returns the commits of a flow that is about to claim its fence.
-    pub(crate) fn before_claim(
+    pub fn before_claim(
         self: &Arc<Self>,
         grant: &Grant,
         spec: &Arc<Spec>,
@@ -188,7 +188,7 @@ impl Commits {
     }
 
     /// Returns the last commit that is known to the flow's runs under the epoch of `token`.
-    pub(crate) fn last(&self, flow: &FlowId, token: Token) -> Option<LastCommit> {
+    pub fn last(&self, flow: &FlowId, token: Token) -> Option<LastCommit> {
         let flows = self.flows.lock();
         let state = flows.get(flow)?.state.lock();
         state.last.clone().filter(|_| state.token.same_owner(token))
@@ -213,7 +213,7 @@ impl FlowCommits {
     }
 
     /// Notes the fence as a claim under `token` has found it. Returns true if the sink lacks commits.
-    pub(crate) fn note_claim(&self, token: Token, before: Option<&FenceBefore>) -> bool {
+    pub fn note_claim(&self, token: Token, before: Option<&FenceBefore>) -> bool {
         let state = &mut *self.state.lock();
         if state.token != token {
             return false;
@@ -234,19 +234,19 @@ impl FlowCommits {
     }
 
     /// Returns the flow's last commit if the claim has found no record of any commit.
-    pub(crate) fn before_lost_fence(&self) -> Option<LastCommit> {
+    pub fn before_lost_fence(&self) -> Option<LastCommit> {
         let state = self.state.lock();
         state.last.clone().filter(|_| state.found == Found::Lost)
     }
 
     /// Returns what the flow knows if an earlier holder was lost before it reported any commit.
-    pub(crate) fn unreported(&self) -> Option<LastCommit> {
+    pub fn unreported(&self) -> Option<LastCommit> {
         self.state.lock().last.clone().filter(|last| last.is_outdated && last.seq == 0)
     }
 
     /// Notes that the flow's rows may have outlasted its fence, so that no batch must be written again. The next batch has
     /// the number 1.
-    pub(crate) fn keep_rows(&self) {
+    pub fn keep_rows(&self) {
         let FlowState { log, last, gaps, .. } = &mut *self.state.lock();
         last.iter_mut().for_each(|last| last.seq = 1);
         gaps.clear();
@@ -275,7 +275,7 @@ impl FlowCommits {
     }
 
     /// Notes the point from which the flow continues.
-    pub(crate) fn continue_at(&self, claimed: &Claimed) {
+    pub fn continue_at(&self, claimed: &Claimed) {
         let state = &mut *self.state.lock();
         let (place, position) = (place_of(&state.spec, state.origin), claimed.position.clone().map(|it| it.0));
         state.last = Some(LastCommit { place, token: state.token, seq: claimed.seq, position, is_outdated: false });
@@ -296,7 +296,7 @@ impl FlowCommits {
     }
 
     /// Compares the commits with the batch that a claim has `found`. Returns `None` if the sink has all of them.
-    pub(crate) fn compare(&self, found: u64, now: Moment) -> Option<Rewind> {
+    pub fn compare(&self, found: u64, now: Moment) -> Option<Rewind> {
         let FlowState { spec, keeps_copies, lost_at, log, .. } = &mut *self.state.lock();
         let batches = log.seq().checked_sub(found).filter(|batches| *batches > 0);
         let lost = self.change(log, |log, _| {
@@ -314,12 +314,12 @@ impl FlowCommits {
     }
 
     /// Returns the batch to write after the sink's batch `seq`, unless the sink has all batches.
-    pub(crate) fn copy_after(&self, seq: u64) -> Option<Batch> {
+    pub fn copy_after(&self, seq: u64) -> Option<Batch> {
         self.state.lock().log.copy_after(seq)
     }
 
     /// Discards the copies of the batches after the sink's batch `seq`, and returns what is lost with them.
-    pub(crate) fn give_up(&self, seq: u64, now: Moment) -> Option<LostCommits> {
+    pub fn give_up(&self, seq: u64, now: Moment) -> Option<LostCommits> {
         self.change(&mut self.state.lock().log, |log, _| {
             log.forget_contents();
             log.compare(seq, now)
@@ -327,7 +327,7 @@ impl FlowCommits {
     }
 
     /// Starts to check the sink whenever the flow is quiet, until the result is dropped.
-    pub(crate) fn run(self: Arc<Self>, claimed: &Claimed, stop: &StopSignal, now: Moment) -> RunningCommits {
+    pub fn run(self: Arc<Self>, claimed: &Claimed, stop: &StopSignal, now: Moment) -> RunningCommits {
         self.continue_at(claimed);
         let mut state = self.state.lock();
         (state.running, state.schedule) = (Some(stop.clone()), CheckSchedule::since(now));
@@ -343,23 +343,25 @@ impl Drop for FlowCommits {
 }
 
 /// A loss of commits that a claim has found.
-pub(crate) struct Rewind {
+pub struct Rewind {
     /// The number of batches that the sink lacks.
-    pub(crate) batches: u64,
+    pub batches: u64,
     /// The records that neither the node nor the upstream has any more.
-    pub(crate) lost: Option<LostCommits>,
+    pub lost: Option<LostCommits>,
 }
 
 /// A writer's handle to its flow's commits.
-pub(crate) struct RunningCommits(Arc<FlowCommits>);
+pub struct RunningCommits(Arc<FlowCommits>);
 
 impl RunningCommits {
-    pub(crate) fn prefetch(&self) {
+    /// Starts to load the log into the processor's caches.
+    #[inline]
+    pub fn prefetch(&self) {
         prefetch(&*self.0);
     }
 
     /// Notes that the batch `seq` is about to be written.
-    pub(crate) fn submit(&self, seq: u64, batch: &mut Batch, now: Moment) {
+    pub fn submit(&self, seq: u64, batch: &mut Batch, now: Moment) {
         let FlowState { keeps_copies, log, schedule, submitted, .. } = &mut *self.0.state.lock();
         match &batch.position {
             Some(position) => submitted.get_or_insert_default().set(&position.0),
@@ -372,7 +374,7 @@ impl RunningCommits {
     }
 
     /// Notes that the sink has confirmed the batch `seq`, and has reported this many stored and rejected `records`.
-    pub(crate) fn confirm(&self, seq: u64, records: u64) {
+    pub fn confirm(&self, seq: u64, records: u64) {
         let FlowState { token, keeps_copies, has_exact_counts, written_under, log, last, submitted, .. } =
             &mut *self.0.state.lock();
         *written_under = Some(*token);
@@ -389,13 +391,13 @@ impl RunningCommits {
     }
 
     /// Returns when commits were last lost for good, and forgets that.
-    pub(crate) fn take_loss(&self) -> Option<Moment> {
+    pub fn take_loss(&self) -> Option<Moment> {
         self.0.state.lock().lost_at.take()
     }
 
     /// True if the sink lacks commits, so that the flow must claim its fence again. The task that watches the flow's
     /// [`StopSignal`] is woken when this becomes true.
-    pub(crate) fn is_rewound(&self) -> bool {
+    pub fn is_rewound(&self) -> bool {
         self.0.is_rewound.load(Ordering::Acquire)
     }
 }

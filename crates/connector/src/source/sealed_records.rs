@@ -27,7 +27,7 @@ struct SealedCopy {
 }
 
 /// Hides `secrets` in a record. Without `keys`, a record that has changed cannot be replayed.
-pub(crate) fn hide(record: &mut Rejected, secrets: &SourceSecrets, keys: Option<&Keyring>) {
+pub fn hide(record: &mut Rejected, secrets: &SourceSecrets, keys: Option<&Keyring>) {
     let exact = record.clone();
     let is_changed = record.hide_secrets(|text, is_cut| secrets.redact_record(text, is_cut));
     let notice = if is_changed { SECRETS_HIDDEN } else { "" };
@@ -40,12 +40,12 @@ pub(crate) fn hide(record: &mut Rejected, secrets: &SourceSecrets, keys: Option<
 }
 
 /// Returns a guard that applies [`hide`] to the rows that a table rejects.
-pub(crate) fn guard(secrets: SourceSecrets, keys: Option<Arc<Keyring>>) -> RejectionGuard {
+pub fn guard(secrets: SourceSecrets, keys: Option<Arc<Keyring>>) -> RejectionGuard {
     Arc::new(move |record| hide(record, &secrets, keys.as_deref()))
 }
 
 /// Returns a guard that marks each record as one of a backfill, before `then` seals it.
-pub(crate) fn guard_of_backfill(then: RejectionGuard) -> RejectionGuard {
+pub fn guard_of_backfill(then: RejectionGuard) -> RejectionGuard {
     Arc::new(move |record| {
         record.mark_as_backfill();
         then(record);
@@ -53,7 +53,7 @@ pub(crate) fn guard_of_backfill(then: RejectionGuard) -> RejectionGuard {
 }
 
 /// Returns the exact record, and adds its secrets to `secrets`. Returns `None` unless `keys` open its sealed copy.
-pub(crate) fn restore(record: &Rejected, keys: &Keyring, secrets: &mut SourceSecrets) -> Option<Rejected> {
+pub fn restore(record: &Rejected, keys: &Keyring, secrets: &mut SourceSecrets) -> Option<Rejected> {
     let copy: SealedCopy = serde_json::from_slice(&keys.open_bytes(record.sealed()?)?).ok()?;
     let details = StoredDetails {
         stage: copy.stage.as_deref(),

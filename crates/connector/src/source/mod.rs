@@ -29,7 +29,7 @@ pub use self::{
 
 mod messages;
 mod report;
-pub(crate) mod sealed_records;
+pub mod sealed_records;
 pub mod secrets;
 
 /// Timeout for opening a source, including name resolution and handshakes. It is also the default for `hello_timeout`.
