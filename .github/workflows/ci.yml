@@ -44,7 +44,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [quick, lint, cluster, slow, simulators, bugs]
+        part: [quick, lint, cluster, slow, simulators, bugs, costs]
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ (github.event_name == 'schedule' || inputs.tier) && 360 || 60 }}
     env:

@@ -95,6 +95,14 @@ pub(crate) fn bench(only: Option<&str>) -> Result<(), Failed> {
     })
 }
 
+/// Fails if a record needs a tenth more instructions or allocations than the benchmark `instructions` has recorded.
+pub(crate) fn check_costs() -> Result<(), Failed> {
+    programs(&[Need::Valgrind], None)?;
+    steps::check_open_files_limit();
+    let args = ["bench", "--locked", "-p", "tenure", "--bench", "instructions"];
+    run_with("instructions", "cargo", &args, &[("TENURE_BENCH_CONTESTANTS", "packed")])
+}
+
 /// Returns the environment variable and the path of each program, and builds or installs the program if necessary.
 /// `releases` is the value of `TENURE_BENCH_RELEASES`, which replaces the releases in `needs`.
 fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, String)>, Failed> {

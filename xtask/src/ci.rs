@@ -5,7 +5,7 @@
 use std::thread;
 
 use crate::{
-    bank, binaries, book, chaos, debian, deploy,
+    bank, bench, binaries, book, chaos, debian, deploy,
     dist::{self, Program},
     gate::Tier,
     install, lint,
@@ -31,15 +31,19 @@ enum Part {
     /// The hunt for the deliberate bugs. It tests the simulators rather than the product, and needs a second build of
     /// them. It therefore runs only if it is named, or in the full tier.
     Bugs,
+    /// The check that a record needs no more instructions and allocations than before. It needs a release build, and
+    /// therefore runs in the same cases as `Bugs`.
+    Costs,
 }
 
-const PARTS: [(&str, Part); 6] = [
+const PARTS: [(&str, Part); 7] = [
     ("quick", Part::Quick),
     ("lint", Part::Lint),
     ("cluster", Part::Cluster),
     ("slow", Part::Slow),
     ("simulators", Part::Simulators),
     ("bugs", Part::Bugs),
+    ("costs", Part::Costs),
 ];
 
 const FULL_RUN: &str = "the tests that xtask/full-tier.toml lists, the documentation and the packages: add --full";
@@ -98,7 +102,8 @@ fn parts(tier: Tier, names: &[String]) -> Result<Vec<Part>, Failed> {
     if let Some(name) = names.iter().find(|name| PARTS.iter().all(|(known, _)| known != name)) {
         return Err(unknown(name));
     }
-    let is_default = |part: &Part| names.is_empty() && (tier >= Tier::Full || *part != Part::Bugs);
+    let is_default =
+        |part: &Part| names.is_empty() && (tier >= Tier::Full || !matches!(part, Part::Bugs | Part::Costs));
     let parts = PARTS.iter().filter(|(name, part)| is_default(part) || names.iter().any(|it| it == name));
     Ok(parts.map(|(_, part)| *part).collect())
 }
@@ -156,7 +161,8 @@ fn run(selection: &Selection, parts: &[Part], left_out: &mut Vec<String>) -> Res
         ])
     };
     let ((with_nodes, without_nodes), background) = both(with_servers, in_background);
-    steps::all([quick, files, with_nodes, without_nodes, background, selection.run(Suite::Alone, &cluster, &programs)])
+    let alone = steps::all([selection.run(Suite::Alone, &cluster, &programs), step(Part::Costs, &bench::check_costs)]);
+    steps::all([quick, files, with_nodes, without_nodes, background, alone])
 }
 
 /// Runs two functions at the same time.
@@ -203,7 +209,7 @@ fn run_long_steps(part: Part) -> Result<(), Failed> {
             chaos::build(false)?;
             steps::run("chaos", &chaos::harness(false), &["--minutes", "10", "--quiet"])
         }
-        Part::Lint | Part::Slow | Part::Bugs => Ok(()),
+        Part::Lint | Part::Slow | Part::Bugs | Part::Costs => Ok(()),
     }
 }
 
@@ -212,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_ci_jobs_but_the_hunt_run_unless_the_arguments_select_specific_jobs() {
+    fn all_ci_jobs_but_the_hunt_and_the_costs_run_unless_the_arguments_select_specific_jobs() {
         let parsed = |line: &str| {
             let (tier, names) = parse(&Vec::from_iter(line.split(' ').map(String::from)))?;
             parts(tier, &names).map(|parts| (tier, parts))

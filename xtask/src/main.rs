@@ -51,7 +51,7 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask ci       the gate that every change must pass: the parts quick, lint, cluster, slow and simulators, or
                        those named
       --install        as above
-      --full           as above, and also the part bugs, the documentation, the manual's site and the packages
+      --full           as above, and also the parts bugs and costs, the documentation, the manual's site and the packages
       --long           as above, and then thousands of seeds, release packages, installation and chaos (hours)
   cargo xtask sim      check determinism and the regression seeds, and run the seeds 0..200 of every simulator and
                        scenario; pass another range, or `today` for 500 seeds that change every day

@@ -1,5 +1,6 @@
-//! Counts the instructions that a node executes for each record that it stores in PostgreSQL, with Cachegrind. Unlike a
+//! Counts a node's instructions and allocations for each record that it stores in PostgreSQL, with Callgrind. Unlike a
 //! timing, the count is steady enough to show a change of a few per cent. It leaves out the kernel and the database.
+//! The benchmark fails if the contestant `packed` exceeds a recorded figure by more than a tenth.
 //!
 //! Two nodes run the same flows at the same time, each with its own feeds and database. One node receives few records,
 //! and the other many. Both end at the same moment, so the difference between their counts contains neither the start
@@ -18,6 +19,7 @@
 //! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `fast` (one feed
 //!   that sends bursts of 2,000 records), `slow` (1,000 feeds of one record per second), and `fast_live` and
 //!   `slow_live` (the same, but the flows cannot resume).
+//! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.5.0`.
 //! - `TENURE_BENCH_ROUNDS`: the default is 1.
 //! - `TENURE_BENCH_ROWS`: the difference in records for the fast feed. The default is 300,000.
 //! - `TENURE_BENCH_SECONDS`: the difference in records for each slow feed. The default is 20.
@@ -25,7 +27,7 @@
 #[path = "../harness/mod.rs"]
 mod harness;
 mod auxv;
-mod cachegrind;
+mod callgrind;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -33,9 +35,9 @@ use tenure_testbed::server::Postgres;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
-    cachegrind::CountedNode,
+    callgrind::{CountedNode, Counts},
     harness::{
-        contestants::{CURRENT, Contestant, RELEASE, in_turn},
+        contestants::{CURRENT, Contestant, PACKED, RELEASE, in_turn},
         feeds::{self, Feeds, Plan},
         nodes::Nodes,
         postgres::{self, SinkDatabase},
@@ -45,7 +47,18 @@ use crate::{
 };
 
 const SHAPES: [&str; 4] = ["fast", "fast_live", "slow", "slow_live"];
+/// The instructions and allocations of [`PACKED`] in each of the shapes. Lower them when the node gets cheaper.
+///
+/// Slow live feeds have no figure. Valgrind delays their writes until some records go through the spool, so their
+/// allocations differ by a third between runs.
+const RECORDED: [Option<[f64; 2]>; 4] = [Some([4_872.0, 0.19]), Some([5_386.0, 0.21]), Some([30_630.0, 5.5]), None];
+const UNITS: [&str; 2] = ["instructions", "allocations"];
+const MAX_GROWTH: f64 = 1.1;
+/// The counts of allocations that do not depend on the records differ by this much for each record.
+const ALLOCATION_NOISE: f64 = 0.1;
 const TABLE: &str = "trades";
+/// Packed commits add a row to this table that belongs to no flow.
+const COUNT_FENCES: &str = "SELECT count(*) FROM tenure_flow_fence WHERE flow LIKE 'f%'";
 /// The interval for checking the database. The benchmark does not poll the node, which would add to the count.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The smallest loss that the benchmark is meant to show.
@@ -54,6 +67,8 @@ const GOAL: Goal = Goal::MaxRatio(1.03, RELEASE);
 /// The feeds of one figure, and how they send their records.
 struct Shape {
     figure: String,
+    /// See [`RECORDED`].
+    recorded: Option<[f64; 2]>,
     plan: Plan,
     /// Number of records that are sent together. The feeds send in turn.
     step_records: u64,
@@ -70,8 +85,10 @@ impl Shape {
         let is_live = name.ends_with("_live");
         let (plan, kind) =
             (|feeds| Plan { is_live, ..Plan::tcp(0..feeds, 1) }, if is_live { "live" } else { "resuming" });
+        let recorded = RECORDED[SHAPES.iter().position(|it| *it == name).expect("a known shape")];
         if name.starts_with("fast") {
             Shape {
+                recorded,
                 figure: format!("one fast feed, {kind}"),
                 plan: plan(1),
                 step_records: 2_000,
@@ -82,6 +99,7 @@ impl Shape {
         } else {
             // Twenty steps take one second, and send one record on each feed.
             Shape {
+                recorded,
                 figure: format!("1,000 slow feeds, {kind}"),
                 plan: plan(1_000),
                 step_records: 50,
@@ -98,36 +116,50 @@ async fn main() {
     if !harness::is_requested() {
         return;
     }
-    cachegrind::require();
+    callgrind::require();
     let shapes: Vec<Shape> = harness::shapes(&SHAPES, &SHAPES).into_iter().map(Shape::named).collect();
     let (contestants, rounds) =
-        (Contestant::selected(&[CURRENT, RELEASE], &[]), harness::positive("TENURE_BENCH_ROUNDS", 1));
+        (Contestant::selected(&[CURRENT, PACKED, RELEASE], &[]), harness::positive("TENURE_BENCH_ROUNDS", 1));
     let mut databases = [SinkDatabase::new(Postgres::start()).await, SinkDatabase::new(Postgres::start()).await];
     auxv::disable_prctl();
-    let mut results = Results::default();
+    let (mut results, mut excesses) = (Results::default(), Vec::new());
     for round in 0..rounds {
         for shape in &shapes {
             eprintln!("{}: round {} of {rounds}", shape.figure, round + 1);
             for contestant in in_turn(&contestants, round) {
-                results.record(&contestant.name, &[(&shape.figure, measure(shape, contestant, &mut databases).await)]);
+                let counts = measure(shape, contestant, &mut databases).await;
+                for (index, (unit, count)) in UNITS.into_iter().zip(counts).enumerate() {
+                    let figure = format!("{}: {unit}", shape.figure);
+                    if let Some(recorded) = shape.recorded.map(|it| it[index])
+                        && contestant.name == PACKED
+                        && count > recorded * MAX_GROWTH + ALLOCATION_NOISE
+                    {
+                        excesses.push(format!("{figure} are {count:.1} instead of {recorded}"));
+                    }
+                    results.record(&contestant.name, &[(figure, count)]);
+                }
             }
         }
     }
-    let goals: Vec<_> = shapes.iter().map(|shape| (shape.figure.as_str(), GOAL)).collect();
-    results.print("The node's instructions per record, into PostgreSQL", &goals);
+    let figures = Vec::from_iter(shapes.iter().map(|shape| format!("{}: {}", shape.figure, UNITS[0])));
+    let goals = Vec::from_iter(figures.iter().map(|figure| (figure.as_str(), GOAL)));
+    results.print("The node's work for each record, into PostgreSQL", &goals);
     println!("Every record was stored exactly once.");
+    assert!(excesses.is_empty(), "the node has become more expensive:\n{}", excesses.join("\n"));
 }
 
-/// Returns the contestant's instructions per record.
-async fn measure(shape: &Shape, contestant: &Contestant, [first, second]: &mut [SinkDatabase; 2]) -> f64 {
+/// Returns the contestant's instructions and allocations per record.
+async fn measure(shape: &Shape, contestant: &Contestant, [first, second]: &mut [SinkDatabase; 2]) -> [f64; 2] {
     first.reset().await;
     second.reset().await;
     let (mut few, mut many) = tokio::join!(Run::start(shape, contestant, first), Run::start(shape, contestant, second));
     tokio::join!(few.store(shape.few_steps), many.store(shape.few_steps + shape.further_steps));
     let (few, many) = tokio::join!(few.node.finish(), many.node.finish());
-    eprintln!("  {}: {few} instructions with few records, and {many} with many", contestant.name);
-    assert!(many > few, "the node with more records executed fewer instructions");
-    (many - few) as f64 / (shape.further_steps * shape.step_records) as f64
+    eprintln!("  {}: {few:?} with few records, and {many:?} with many", contestant.name);
+    assert!(many.instructions > few.instructions, "the node with more records executed fewer instructions");
+    let records = (shape.further_steps * shape.step_records) as f64;
+    let per_record = |count: fn(Counts) -> u64| (count(many) as f64 - count(few) as f64) / records;
+    [per_record(|it| it.instructions), per_record(|it| it.allocations)]
 }
 
 /// One node with its feeds and its database.
@@ -148,7 +180,7 @@ impl<'a> Run<'a> {
         let has_started = async || {
             feeds.readers().feeds_read == count
                 && database.number("SELECT count(to_regclass('tenure_flow_fence'))").await == 1
-                && database.number("SELECT count(*) FROM tenure_flow_fence").await == count as u64
+                && database.number(COUNT_FENCES).await == count as u64
         };
         node.nodes.until("every flow has started", POLL_INTERVAL, has_started).await;
         Run { shape, node, feeds, database }
