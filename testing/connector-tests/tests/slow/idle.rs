@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tenure_codec::record::Batch;
 use tenure_connector::{
     gauge::{Gauge, PipelinePhase},
-    sink::{ClaimError, Claimed, FlowSink, PendingWrite, Written},
+    sink::{ClaimError, Claimed, FlowSink, PendingWrite},
     stop::{Stop, StopSignal},
 };
 use tenure_document::flow::OnLeaseLoss::RideThrough;

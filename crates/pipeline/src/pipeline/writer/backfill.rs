@@ -14,7 +14,7 @@ impl Writer {
         self.backfill = both.map(|(ledger, archive)| {
             let Parts { grant, spec, opener, world, gauge, .. } = parts.clone();
             let filler = Filler { grant, spec, ledger, archive, opener, world, gauge };
-            Box::new(filler.start(self.seq, self.stored.position.clone()))
+            Box::new(filler.start(self.seq, self.writes.stored().position.clone()))
         });
     }
 
@@ -32,7 +32,7 @@ impl Writer {
     /// Returns the record from which a backfill fetches what the backlog lacks after the entries that `arrived` then.
     pub(super) fn record_before_event(&self, arrived: i64, parts: &Parts) -> Option<PrecedingRecord> {
         let arrived = self.backfill.as_ref()?.latest_arrival().map_or(arrived, |latest| latest.min(arrived));
-        Some(preceding(&StoredRecord { position: self.stored.position.clone(), arrived }, parts))
+        Some(preceding(&StoredRecord { position: self.writes.stored().position.clone(), arrived }, parts))
     }
 
     /// Returns the record from which a backfill fetches the numbers that the feed has skipped.

@@ -20,7 +20,7 @@ impl Writer {
         self.report_remaining_drops(parts);
         self.report_lasting_silence(parts);
         self.leave_for_next_attempt(request, parts);
-        self.in_flight = None;
+        self.writes.change().in_flight = None;
         if let Some(rest) = parts.sink.finish() {
             rest.await;
         }
@@ -40,7 +40,7 @@ impl Writer {
         self.report_remaining_skips(parts);
         self.leave_for_next_attempt(None, parts);
         let tag = self.last_record.zip(self.position()).map(|(record, position)| record.at(position));
-        Claimed { seq: self.seq, position: self.stored.position, tag: tag.unwrap_or_default() }
+        Claimed { seq: self.seq, position: self.writes.stored().position.clone(), tag: tag.unwrap_or_default() }
     }
 
     /// Keeps the next run from recognising repeats by the latest records, because another reader has read those.
@@ -51,7 +51,7 @@ impl Writer {
     /// Counts the rejected records of a flow that has completed. The sink also has those of earlier runs. If it cannot
     /// be read, only this run counts.
     pub(in crate::pipeline) async fn count_left_rejected(&mut self, parts: &Parts) {
-        let (flow, mut count) = (&parts.grant.flow, self.stored.rejected);
+        let (flow, mut count) = (&parts.grant.flow, self.writes.stored().rejected);
         if let Some(archive) = parts.sink.archive()
             && let Ok(Ok(counts)) = parts.unless_stopped(archive.rejected_counts(vec![flow.clone()])).await
         {
@@ -64,7 +64,7 @@ impl Writer {
     /// the feed finished but some records were not delivered to an HTTP sink, turns the result into a failure.
     pub(in crate::pipeline) fn explained(&self, exit: Exit, unfinished: &[u8], parts: &Parts) -> Exit {
         let Parts { spec, gauge, .. } = parts;
-        let rejected = self.stored.rejected;
+        let rejected = self.writes.stored().rejected;
         // A broker reports errors in its protocol, so its last message is only data.
         let last_message =
             self.intake.decoder.last_message(unfinished).filter(|_| !spec.source.capabilities().keeps_position);
@@ -87,10 +87,10 @@ impl Writer {
 
     fn leave_for_next_attempt(&mut self, request: Option<NextRequest>, parts: &Parts) {
         let Parts { spec, grant, world, gauge, memory, .. } = parts;
-        let (position, ended) = (self.stored.position.clone(), world.now());
+        let (position, ended) = (self.writes.stored().position.clone(), world.now());
         let has_moved =
             position.as_ref() != self.start_position.as_deref() && position.as_ref().is_some_and(|it| !it.0.is_empty());
-        let progress = made_progress(spec, has_moved, self.stored.rows.into(), ended.since(self.started_at));
+        let progress = made_progress(spec, has_moved, self.writes.stored().rows.into(), ended.since(self.started_at));
         gauge.made_progress.store(progress, Ordering::Relaxed);
 
         let repeats = self.intake.decoder.take_repeats();

@@ -30,7 +30,7 @@ impl Writer {
         }
         let (gauge, batch) = (&parts.gauge, &self.intake.pending);
         let next = FileContents { has_rows: !batch.rows.is_empty(), has_rejected: !batch.rejected.is_empty() };
-        let (has_rows, has_rejected) = (self.has_stored_rows(), self.stored.rejected > 0);
+        let (has_rows, has_rejected) = (self.has_stored_rows(), self.writes.stored().rejected > 0);
         next.is_awaited(FileContents { has_rows, has_rejected })
             || gauge.tap().listener().is_some()
             || gauge.slow.is_started()
@@ -38,7 +38,7 @@ impl Writer {
 
     /// True if the flow has stored a row since it started on this node with its current document.
     pub(super) fn has_stored_rows(&self) -> bool {
-        self.schedule.has_stored_before || self.stored.rows > 0
+        self.schedule.has_stored_before || self.writes.stored().rows > 0
     }
 
     /// True if a live feed's records keep waiting for their file while the feed reconnects. A flow with `continuity` may

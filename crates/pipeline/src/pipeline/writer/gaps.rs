@@ -188,7 +188,7 @@ impl Writer {
         let rereading = self.recovery.as_mut().and_then(|recovery| recovery.rereading.as_mut());
         if let Some((rereading, evidence)) = rereading.filter(|it| it.is_pending()).zip(self.intake.decoder.evidence())
         {
-            rereading.poll(cx, (self.seq, self.stored.position.as_ref()), evidence, parts);
+            rereading.poll(cx, (self.seq, self.writes.stored().position.as_ref()), evidence, parts);
             self.end_complete_recovery(parts);
         }
     }
@@ -364,7 +364,7 @@ impl Writer {
     /// Records a write that began at `self.since`, and that the sink has just confirmed.
     pub(in crate::pipeline) fn report_stall(&self, now: Moment, before: Option<Position>, parts: &Parts) {
         let Some(ledger) = parts.sink.ledger() else { return };
-        let (position_before, position_after) = (text(before), text(self.stored.position.clone()));
+        let (position_before, position_after) = (text(before), text(self.writes.stored().position.clone()));
         let (seq, from, is_live) = (self.seq, self.since, is_live(parts.spec.document()));
         let stall = GapEvent::Stalled { seq, from, to: now, position_before, position_after, is_live };
         ledger.record(&parts.grant, stall);
@@ -379,10 +379,16 @@ impl Writer {
 
     /// Records a silence that lasts until the end of this run, because the flow's next run cannot see its start.
     pub(in crate::pipeline) fn report_lasting_silence(&mut self, parts: &Parts) {
-        self.report_ended_silence(self.stored.position.clone(), parts);
+        self.report_ended_silence(self.writes.stored().position.clone(), parts);
         // A flow that stopped reading because of its sink or its `max_rate` says nothing about its feed.
         if !self.intake.has_discarded && !self.intake.is_limited {
-            self.report_silence(self.last_record(), parts.world.now(), false, self.stored.position.clone(), parts);
+            self.report_silence(
+                self.last_record(),
+                parts.world.now(),
+                false,
+                self.writes.stored().position.clone(),
+                parts,
+            );
         }
     }
 

@@ -84,7 +84,7 @@ impl Writer {
             if self.waits_until(self.since.after(POSITION_INTERVAL), cx, parts) {
                 return false;
             }
-            self.intake.pending.position.take_if(|position| self.stored.position.as_ref() == Some(position));
+            self.intake.pending.position.take_if(|position| self.writes.stored().position.as_ref() == Some(position));
         }
         if self.waits_for_rate(cx, parts) {
             return false;

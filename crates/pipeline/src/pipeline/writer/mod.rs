@@ -23,6 +23,7 @@ use std::{
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_codec::{
     decoder::FrameDecoder,
+    prefetch::prefetch,
     record::{Batch, Position, PositionTag, RecordHash},
 };
 use tenure_connector::sink::{
@@ -97,10 +98,37 @@ struct Stored {
     skipped_rows: u32,
 }
 
+/// The state of a flow's writes. It is allocated once, when the flow has a position or its first batch.
+#[derive(Default)]
+struct WriteState(Option<Box<Writes>>);
+
+#[derive(Default)]
+struct Writes {
+    stored: Stored,
+    in_flight: Option<PendingWrite>,
+    /// The position that the write in flight will store, if any.
+    submitted_position: Option<Position>,
+}
+
+impl WriteState {
+    fn stored(&self) -> &Stored {
+        static NOTHING: Stored = Stored { position: None, rows: 0, rejected: 0, skipped_rows: 0 };
+        self.0.as_ref().map_or(&NOTHING, |writes| &writes.stored)
+    }
+
+    fn in_flight(&self) -> Option<&Writes> {
+        self.0.as_deref().filter(|writes| writes.in_flight.is_some())
+    }
+
+    fn change(&mut self) -> &mut Writes {
+        self.0.get_or_insert_default()
+    }
+}
+
 pub(super) struct Writer {
     /// Readers use the methods in [`input`] instead.
     intake: Intake,
-    stored: Stored,
+    writes: WriteState,
     /// The result that the pipeline returns once everything that was read has been committed.
     pub(super) ending: Option<Box<Exit>>,
     /// The sequence number of the last durable batch.
@@ -109,9 +137,6 @@ pub(super) struct Writer {
     last_record: Option<RecordHash>,
     /// Present if the sink can lose commits.
     commits: Option<RunningCommits>,
-    in_flight: Option<PendingWrite>,
-    /// The position that the write in flight will store, if any.
-    submitted_position: Option<Position>,
     /// When the most recent write started.
     since: Moment,
     schedule: Schedule,
@@ -134,7 +159,10 @@ impl Writer {
         let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
         let window = parts.memory.take_window(&parts.grant.flow);
         let last_record = claimed.position.as_ref().and_then(|position| claimed.tag.record_at(position));
-        let stored = Stored { position: claimed.position.clone(), ..Stored::default() };
+        let mut writes = WriteState::default();
+        if let Some(position) = &claimed.position {
+            writes.change().stored.position = Some(position.clone());
+        }
         let mut intake = Intake::new(parts, claimed.position, window.map_or(initial, |it| it.records));
         intake.decoder.set_last_record(last_record);
         intake.window_held_for = CompactSpan::of(window.map(|it| it.held_for).filter(|it| !it.is_zero()));
@@ -152,13 +180,11 @@ impl Writer {
         }
         Writer {
             intake,
-            stored,
+            writes,
             ending: None,
             seq: claimed.seq,
             last_record,
             commits,
-            in_flight: None,
-            submitted_position: None,
             since: parts.world.now(),
             schedule,
             started_at: started.at,
@@ -178,6 +204,7 @@ impl Writer {
 
     pub(super) fn prefetch(&self) {
         self.intake.decoder.prefetch();
+        self.writes.0.as_deref().into_iter().for_each(prefetch);
         self.commits.iter().for_each(RunningCommits::prefetch);
     }
 
@@ -189,12 +216,12 @@ impl Writer {
 
     /// Returns the position that the sink has.
     pub(super) fn position(&self) -> Option<&Position> {
-        self.stored.position.as_ref()
+        self.writes.stored().position.as_ref()
     }
 
     /// Returns the number of rows in the latest committed batch that the table's unique key has skipped.
     pub(super) fn skipped_rows(&self) -> u32 {
-        self.stored.skipped_rows
+        self.writes.stored().skipped_rows
     }
 
     /// Returns the number of records that are not confirmed by the sink, optionally with those in flight.
@@ -210,7 +237,7 @@ impl Writer {
     /// Starts to decode entries that follow the position `before`, instead of the entries decoded so far.
     pub(super) fn replace_decoder(&mut self, spec: &Spec, before: Option<Position>, parts: &Parts) {
         self.report_remaining_skips(parts);
-        let last_record = self.last_record.filter(|_| before == self.stored.position);
+        let last_record = self.last_record.filter(|_| before == self.writes.stored().position);
         let mut decoder = FrameDecoder::new(spec, before);
         decoder.set_last_record(last_record);
         std::mem::swap(decoder.monitor(), self.intake.decoder.monitor());
@@ -223,7 +250,7 @@ impl Writer {
     }
 
     pub(super) fn is_writing(&self) -> bool {
-        self.in_flight.is_some()
+        self.writes.in_flight().is_some()
     }
 
     /// True if every entry that the writer has received is committed.
@@ -233,8 +260,8 @@ impl Writer {
 
     /// Returns the position after the entries that the writer has received.
     pub(super) fn read_position(&self) -> Option<Position> {
-        let in_flight = || self.in_flight.as_ref().and_then(|_| self.submitted_position.clone());
-        self.intake.pending.position.clone().or_else(in_flight).or_else(|| self.stored.position.clone())
+        let in_flight = || self.writes.in_flight()?.submitted_position.clone();
+        self.intake.pending.position.clone().or_else(in_flight).or_else(|| self.writes.stored().position.clone())
     }
 
     /// Lets the sink encode the next batch while the current batch is being written.
@@ -263,9 +290,9 @@ impl Writer {
         }
         (batch.tag, batch.is_during_replay) = (self.tag_for(&batch), self.replay.is_some());
         self.backfill.iter_mut().filter(|_| !batch.is_beside_feed()).for_each(|link| link.note_submitted());
-        self.submitted_position.clone_from(&batch.position);
+        self.writes.change().submitted_position.clone_from(&batch.position);
         self.commits.iter().for_each(|commits| commits.submit(self.seq + 1, &mut batch, self.since));
-        self.in_flight = Some(match before {
+        self.writes.change().in_flight = Some(match before {
             None => parts.sink.write(permit, self.seq + 1, batch),
             Some(before) => {
                 let (parts, seq) = (parts.clone(), self.seq + 1);
@@ -287,7 +314,7 @@ impl Writer {
     /// Returns the tag of the next batch. Replayed records, pages and a late backlog do not change the flow's last record.
     fn tag_for(&mut self, batch: &Batch) -> PositionTag {
         let decoder = &self.intake.decoder;
-        let stored = self.stored.position.as_ref();
+        let stored = self.writes.stored().position.as_ref();
         if !batch.is_beside_feed() && (batch.position.is_some() || decoder.highest_position() == stored) {
             self.last_record = decoder.last_record();
         }
@@ -307,10 +334,10 @@ impl Writer {
             self.intake.has_discarded = true;
             return Err(Exit::Fenced { by: parts.grant.token });
         }
-        let polled = self.in_flight.as_mut().map(|write| write.poll_unpin(cx));
+        let polled = self.writes.0.as_mut().and_then(|writes| Some(writes.in_flight.as_mut()?.poll_unpin(cx)));
         let Some(Poll::Ready(written)) = polled else { return Ok(false) };
-        self.in_flight = None;
-        let position = self.submitted_position.take();
+        self.writes.change().in_flight = None;
+        let position = self.writes.change().submitted_position.take();
         parts.gauge.writing.clear();
         self.intake.has_discarded |= !matches!(written, Written::Committed { .. });
         match written {
@@ -321,15 +348,16 @@ impl Writer {
                 let replayed = page.or_else(|| self.replay_committed(parts));
                 let is_of_feed = replayed.is_none();
                 let skipped = skipped_rows(replayed.unwrap_or(self.intake.sent.records()), rows + rejected, parts);
-                self.stored.rows = self.stored.rows.saturating_add(rows.try_into().unwrap_or(u32::MAX));
-                self.stored.rejected += rejected;
+                let stored = &mut self.writes.change().stored;
+                stored.rows = stored.rows.saturating_add(rows.try_into().unwrap_or(u32::MAX));
+                stored.rejected += rejected;
                 if skipped > 0 {
                     self.intake.activity.has_repeats = true;
                     parts.gauge.repeated.fetch_add(skipped, Ordering::Relaxed);
                 }
                 if is_of_feed {
                     // An older record does not show that a new connection has repeated the old one.
-                    self.stored.skipped_rows =
+                    self.writes.change().stored.skipped_rows =
                         if skipped > 0 && parts.spec.sink.skips_conflicts() { skipped as u32 } else { 0 };
                     self.feed_committed(rows + skipped, position, reader, parts);
                 }
@@ -380,11 +408,12 @@ impl Writer {
         let (gauge, now) = (&parts.gauge, parts.world.now());
         let took = now.since(self.since);
         let is_stalled = self.is_stall(took);
-        let before = (is_stalled || self.intake.activity.silence.is_some()).then(|| self.stored.position.clone());
+        let before =
+            (is_stalled || self.intake.activity.silence.is_some()).then(|| self.writes.stored().position.clone());
         let has_progressed = rows > 0 || position.is_some();
         let follows_break = self.intake.follows_break;
         if let Some(position) = position {
-            self.stored.position.get_or_insert_default().set(&position.0);
+            self.writes.change().stored.position.get_or_insert_default().set(&position.0);
             gauge.set_position(position);
             self.intake.follows_break = false;
         }
@@ -401,7 +430,7 @@ impl Writer {
         }
         self.intake.committed(now, took, parts.sink.pacing().time_for_rows(took));
         if has_progressed {
-            self.backfill.iter_mut().for_each(|link| link.note_stored(self.stored.position.as_ref(), now));
+            self.backfill.iter_mut().for_each(|link| link.note_stored(self.writes.stored().position.as_ref(), now));
             self.note_progress(now, reader, parts);
         }
         if let Some(position) = before {
@@ -428,7 +457,7 @@ impl Writer {
     /// session has expired. The next claim shows whether the abandoned batch was stored.
     pub(super) fn abandon_write(&mut self, Parts { grant, world, .. }: &Parts) {
         if grant.on_lease_loss == OnLeaseLoss::Stop || grant.validity.get() <= world.now() {
-            self.intake.has_discarded |= self.in_flight.take().is_some();
+            self.intake.has_discarded |= self.writes.change().in_flight.take().is_some();
         }
     }
 }

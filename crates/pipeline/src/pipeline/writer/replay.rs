@@ -218,7 +218,7 @@ impl Writer {
                     Poll::Pending => return None,
                     Poll::Ready(()) => read(&*replay.archive, parts),
                 },
-                ReplayStep::Ready(..) if self.in_flight.is_some() => return None,
+                ReplayStep::Ready(..) if self.writes.in_flight().is_some() => return None,
                 ReplayStep::Ready(batch, filtered) => {
                     let batch = std::mem::take(batch);
                     let (records, filtered) = (batch.rows.len() + batch.rejected.len(), *filtered);
