@@ -28,7 +28,10 @@ use crate::{
         BatchId, Committer, Effect, Input, OpenBatches, Payload, SharedBatch, Submission, Target, Ticket, Work,
         WorkResult,
     },
-    sink::{PendingWrite, Written},
+    sink::{
+        PendingWrite, Written,
+        queued_part::{AnyBatch, HandleRequest, QueuedPart},
+    },
     world::World,
 };
 
@@ -95,54 +98,14 @@ enum TaskState {
     Exited,
 }
 
-/// A request from a flow's handle to the committer task.
-enum HandleRequest {
-    TakeBatches,
-    Withdraw(Arc<dyn AnyBatch>, usize),
-    Hurry(FlowId),
-}
-
-/// A [`SharedBatch`] of any sink.
-trait AnyBatch: Send + Sync {
-    fn poll(&self, index: usize, cx: &Context<'_>) -> Poll<PendingWrite>;
-    /// Returns `None` while the batch is open.
-    fn identify(&self, index: usize) -> Option<(FlowId, Ticket)>;
-}
-
 impl<P: Payload> AnyBatch for SharedBatch<P> {
     fn poll(&self, index: usize, cx: &Context<'_>) -> Poll<PendingWrite> {
         let written = ready!(self.poll_reply(index, cx));
         Poll::Ready(P::conclude(self.part(index).expect("only a sealed batch gets results"), written))
     }
 
-    fn identify(&self, index: usize) -> Option<(FlowId, Ticket)> {
-        self.part(index).map(|part| (part.flow.clone(), part.ticket))
-    }
-}
-
-/// A flow's part of a shared batch. It keeps the task running, and is withdrawn if it is dropped before its result.
-pub(crate) struct QueuedPart {
-    /// `None` after the result.
-    batch: Option<Arc<dyn AnyBatch>>,
-    index: usize,
-    requests: mpsc::UnboundedSender<HandleRequest>,
-}
-
-impl QueuedPart {
-    /// Waits for the committer's result, and returns what remains of the write.
-    pub(crate) fn poll(&mut self, cx: &Context<'_>) -> Poll<PendingWrite> {
-        let rest = ready!(self.batch.as_ref().map_or(Poll::Pending, |batch| batch.poll(self.index, cx)));
-        self.batch = None;
-        Poll::Ready(rest)
-    }
-}
-
-impl Drop for QueuedPart {
-    fn drop(&mut self) {
-        if let Some(batch) = self.batch.take() {
-            // If the task has exited, there is nothing to withdraw.
-            drop(self.requests.send(HandleRequest::Withdraw(batch, self.index)));
-        }
+    fn identify(&self, index: usize) -> Option<(FlowId, u64)> {
+        self.part(index).map(|part| (part.flow.clone(), part.ticket.0))
     }
 }
 
@@ -273,7 +236,9 @@ impl<P: Payload> CommitterTask<P> {
         let parts = batches.iter().flat_map(SharedBatch::parts).map(Input::Submit);
         let requests = requests.drain(..).filter_map(|request| match request {
             HandleRequest::TakeBatches => None,
-            HandleRequest::Withdraw(batch, index) => batch.identify(index).map(|(flow, it)| Input::Withdraw(flow, it)),
+            HandleRequest::Withdraw(batch, index) => {
+                batch.identify(index).map(|(flow, it)| Input::Withdraw(flow, Ticket(it)))
+            }
             HandleRequest::Hurry(flow) => Some(Input::Hurry(flow)),
         });
         let effects = self.machine.step_all(now, std::iter::once(first).chain(parts).chain(requests));

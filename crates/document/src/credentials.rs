@@ -19,7 +19,7 @@ pub(crate) use self::{
 use crate::{
     catalog::TemplateValue,
     flow::{
-        Document,
+        Document, Spec,
         spec::{Param, Secret, Text, server_part},
     },
 };
@@ -132,6 +132,22 @@ impl Document {
         mark_headers(&mut untyped);
         let marked: Document = serde_json::from_str(&serde_json::to_string(&untyped).ok()?).ok()?;
         Some(Document { row_hosts: self.row_hosts.clone(), ..marked }).filter(|marked| marked != self)
+    }
+}
+
+impl Spec {
+    /// Returns this spec with the protections that a flow's record gets at an upgrade, or `None` if it has them all.
+    /// `latest` is the newest known document of the flow, and this spec's secrets must be unsealed.
+    pub fn protected_like(&self, latest: &Document) -> Option<Spec> {
+        let may_lack_marks =
+            self.params != latest.params || self.with_credentials_marked(&KnownParams::default()).is_some();
+        let mut document =
+            may_lack_marks.then(|| self.with_credentials_marked(&KnownParams::apparent_in(latest))).flatten();
+        if self.row_hosts.is_empty() && !latest.row_hosts.is_empty() {
+            let own = latest.row_hosts.iter().filter(|it| self.names_host(&it.host));
+            document.get_or_insert_with(|| self.document().clone()).row_hosts = own.cloned().collect();
+        }
+        Some(self.with_equivalent(document?))
     }
 }
 

@@ -95,8 +95,10 @@ fn a_change_to_the_planner_does_not_rebuild_the_data_path_or_the_connectors() {
 fn the_pure_crates_have_no_runtime_clock_socket_or_rng_dependency() {
     let allowed: BTreeSet<String> = [
         "cel",
+        "compact_str",
         "csv-core",
         "encoding_rs",
+        "foldhash",
         "indexmap",
         "jiff",
         "percent-encoding",
@@ -105,6 +107,7 @@ fn the_pure_crates_have_no_runtime_clock_socket_or_rng_dependency() {
         "serde",
         "serde-saphyr",
         "serde_json",
+        "smol_str",
         "strsim",
         "tenure-backoff",
         "thiserror",
@@ -131,6 +134,7 @@ fn decision_logic_does_no_io_and_reads_no_clock() {
         ("async fn", "decision logic must be synchronous"),
         ("tokio", "return an Effect"),
         ("getrandom", "take an `Rng`"),
+        ("RandomState", "hash with `FixedState`"),
     ]);
 }
 

@@ -7,6 +7,7 @@ pub mod label;
 pub mod ledger;
 mod pacing;
 mod pending_write;
+pub(crate) mod queued_part;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 

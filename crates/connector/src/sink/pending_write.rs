@@ -7,8 +7,7 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 
-use super::Written;
-use crate::committer_task::QueuedPart;
+use super::{Written, queued_part::QueuedPart};
 
 /// The future of [`FlowSink::write`](super::FlowSink::write).
 #[must_use = "dropping a write may withdraw it"]

@@ -335,6 +335,11 @@ impl Spec {
         self.document.into_inner()
     }
 
+    /// Replaces the document with one that differs only in what no check depends on.
+    pub(crate) fn with_equivalent(&self, document: Document) -> Spec {
+        Spec { document: document.into(), on_lease_loss: self.on_lease_loss }
+    }
+
     /// Returns a reference to the underlying document.
     pub fn document(&self) -> &Document {
         &self.document

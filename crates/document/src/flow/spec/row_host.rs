@@ -3,11 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DatabaseAddress, Document, HttpSource, KafkaSource, MessageValue, MqttSource, NatsSource, Param, Secret, Spec,
-    Text, fill, leading, placeholders, server_part,
+    DatabaseAddress, Document, HttpSource, KafkaSource, MessageValue, MqttSource, NatsSource, Param, Secret, Text,
+    fill, leading, placeholders, server_part,
 };
 use crate::{
-    credentials::KnownParams,
     host::{Host, Zone},
     percent,
 };
@@ -155,22 +154,6 @@ impl Document {
         let (start, rest) =
             leading(url).and_then(|(name, rest)| Some((value(name)?, rest))).unwrap_or((String::new(), url));
         format!("{}{}", start.split('#').next().unwrap_or_default(), fill(rest, encoded))
-    }
-}
-
-impl Spec {
-    /// Returns this spec with the protections that a flow's record gets at an upgrade, or `None` if it has them all.
-    /// `latest` is the newest known document of the flow, and this spec's secrets must be unsealed.
-    pub fn protected_like(&self, latest: &Document) -> Option<Spec> {
-        let may_lack_marks =
-            self.params != latest.params || self.with_credentials_marked(&KnownParams::default()).is_some();
-        let mut document =
-            may_lack_marks.then(|| self.with_credentials_marked(&KnownParams::apparent_in(latest))).flatten();
-        if self.row_hosts.is_empty() && !latest.row_hosts.is_empty() {
-            let own = latest.row_hosts.iter().filter(|it| self.names_host(&it.host));
-            document.get_or_insert_with(|| self.document().clone()).row_hosts = own.cloned().collect();
-        }
-        Some(Spec { document: document?.into(), on_lease_loss: self.on_lease_loss })
     }
 }
 
