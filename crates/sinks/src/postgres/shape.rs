@@ -1,8 +1,6 @@
 //! The shape of a user's table: the names and types of its columns. Rows are encoded for one shape, and are committed
 //! only if the table still has that shape.
 
-use std::fmt::Write as _;
-
 use super::sql::literal;
 
 /// The prefix of the error text that reports a changed table. To raise the error without installing a function in the
@@ -13,13 +11,14 @@ const CHANGED: &str = "tenure: a table has changed, number ";
 /// Returns an SQL expression that describes a table's shape: the names, types and defaults of its columns, and the
 /// properties that decide how rows are written. `table` is an SQL expression for the table's name.
 pub(super) fn of(table: &str) -> String {
+    // The server plans this in every transaction, and a join would double that cost.
     format!(
-        "(SELECT string_agg(concat_ws(' ', a.attname, a.atttypid, a.atttypmod, CASE WHEN a.atthasdef THEN
+        "((SELECT string_agg(concat_ws(' ', a.attname, a.atttypid, a.atttypmod, CASE WHEN a.atthasdef THEN
                      (SELECT d.oid FROM pg_attrdef d WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum) END),
                  ',' ORDER BY a.attnum)
-                 || min(concat_ws(' ', '', c.relpersistence, c.relkind, c.relhasrules, c.relrowsecurity))
-            FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid
-           WHERE a.attrelid = to_regclass({table}) AND a.attnum > 0 AND NOT a.attisdropped)"
+             FROM pg_attribute a WHERE a.attrelid = to_regclass({table}) AND a.attnum > 0 AND NOT a.attisdropped)
+          || (SELECT concat_ws(' ', '', c.relpersistence, c.relkind, c.relhasrules, c.relrowsecurity)
+                FROM pg_class c WHERE c.oid = to_regclass({table})))"
     )
 }
 
@@ -27,20 +26,13 @@ pub(super) fn of(table: &str) -> String {
 /// name and its expected column names and types. A table cannot change between this check and the commit, because
 /// copying rows into the table has locked it.
 pub(super) fn unchanged<'t>(tables: impl Iterator<Item = (&'t str, &'t str)>) -> String {
-    let (mut names, mut shapes) = (String::new(), String::new());
-    for (name, shape) in tables {
-        let comma = if names.is_empty() { "" } else { "," };
-        // Writing to a `String` cannot fail.
-        let _infallible = write!(names, "{comma}{}", literal(name));
-        let _infallible = write!(shapes, "{comma}{}", literal(shape));
+    let row = |((name, shape), at): ((&str, &str), usize)| format!("({}, {}, {at})", literal(name), literal(shape));
+    let (rows, now) = (Vec::from_iter(tables.zip(1..).map(row)).join(", "), of("w.name"));
+    if rows.is_empty() {
+        return rows;
     }
-    if names.is_empty() {
-        return names;
-    }
-    let now = of("w.name");
     format!(
-        "SELECT CASE WHEN count(*) > 0 THEN ('{CHANGED}' || min(w.at))::int END
-           FROM unnest(ARRAY[{names}]::text[], ARRAY[{shapes}]::text[]) WITH ORDINALITY AS w(name, shape, at)
+        "SELECT ('{CHANGED}' || min(w.at))::int FROM (VALUES {rows}) AS w(name, shape, at)
           WHERE w.shape IS DISTINCT FROM {now}; "
     )
 }
