@@ -87,6 +87,8 @@ pub struct NodeHost {
     /// that calls [`HostedNode::start`]. Use two runtimes, so that a flood of data or requests cannot keep the node from
     /// renewing its lease.
     pub data: Handle,
+    /// The runtime for the sinks' transactions. If it is not `data`, a node that is short of CPU keeps committing.
+    pub databases: Handle,
     /// Called when the node cannot continue. If the hook returns, the node's tasks are cancelled. A pipeline that
     /// blocks its thread cannot be cancelled, so only a hook that exits the process is certain to stop a strict flow.
     pub on_fatal_error: FatalErrorHook,
@@ -174,6 +176,7 @@ impl HostedNode {
             control,
             data,
             data_runtime: host.data,
+            databases: (host.databases.clone(), Arc::new(tasks.0.world(host.databases))),
         };
         let record = record(config, &dir, random_holder(), api_address, startup.engine.peer());
         let (running, neighbourhood) = startup.start_node(record, inbox)?;
@@ -332,6 +335,7 @@ struct Startup<'a> {
     control: Arc<dyn Process>,
     data: Arc<dyn Process>,
     data_runtime: Handle,
+    databases: (Handle, Arc<dyn Process>),
 }
 
 impl Startup<'_> {
@@ -391,6 +395,7 @@ impl Startup<'_> {
             // The sinks must spawn their tasks on the data path's threads.
             let _on = self.data_runtime.enter();
             let sinks = Sinks::new(&application, Arc::clone(&context.world))
+                .with_database_threads(self.databases.0.clone(), self.databases.1.clone())
                 .with_checkpoints(Arc::new(checkpoints))
                 .with_outlets(settings.outlets.clone())
                 .with_rejected_dir(config.data.join("rejected"))

@@ -7,7 +7,7 @@ use tenure_config::Config;
 use tenure_document::load::LoadedDocuments;
 use tenure_node::runtime::critical_task;
 use tenure_system::{descriptors::raise_limit, error::StartError, signals::Signals, stderr};
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::Runtime;
 use tracing::{Level, warn};
 
 use crate::{
@@ -29,9 +29,17 @@ const STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 
 /// The node cannot start. The message includes the remedy.
 pub fn run(config: &Config, flows: LoadedDocuments, run_trial: RunTrial) -> Result<(), StartError> {
     let control = runtime("control", 2)?;
-    let data = runtime("data", std::thread::available_parallelism().map_or(2, usize::from))?;
-    let done = control.block_on(run_node(config, data.handle().clone(), flows, run_trial));
+    let cores = std::thread::available_parallelism().map_or(2, usize::from);
+    let (data, databases) = (runtime("data", cores)?, runtime("sinks", cores.div_ceil(2))?);
+    let host = NodeHost {
+        data: data.handle().clone(),
+        databases: databases.handle().clone(),
+        on_fatal_error: Arc::new(|why| critical_task::abort_process(why)),
+        run_trial: Some(run_trial),
+    };
+    let done = control.block_on(run_node(config, flows, host));
     data.shutdown_timeout(Duration::from_millis(200));
+    databases.shutdown_timeout(Duration::from_millis(200));
     control.shutdown_timeout(Duration::from_millis(500));
     done
 }
@@ -46,19 +54,9 @@ fn runtime(name: &str, threads: usize) -> Result<Runtime, StartError> {
         .map_err(|error| StartError(format!("cannot start the {name} threads: {error}")))
 }
 
-async fn run_node(
-    config: &Config,
-    data: Handle,
-    flows: LoadedDocuments,
-    run_trial: RunTrial,
-) -> Result<(), StartError> {
+async fn run_node(config: &Config, flows: LoadedDocuments, host: NodeHost) -> Result<(), StartError> {
     let mut signals = Signals::new()?;
     raise_limit();
-    let host = NodeHost {
-        data,
-        on_fatal_error: Arc::new(|why| critical_task::abort_process(why)),
-        run_trial: Some(run_trial),
-    };
     let mut node = tokio::select! {
         started = HostedNode::start(config, flows, host) => started?,
         () = signals.shutdown_requested() => return Ok(()),

@@ -55,6 +55,8 @@ struct Registry {
     application_name: Box<str>,
     world: Arc<dyn World>,
     runtime: Handle,
+    /// Where the databases' tasks run, if not on `runtime`.
+    database_threads: OnceLock<(Handle, Arc<dyn World>)>,
     blocking: BlockingPool,
     budgets: Budgets,
     rejections: RejectionStreaks,
@@ -96,6 +98,7 @@ impl Sinks {
             application_name: application_name.into(),
             world,
             runtime: Handle::current(),
+            database_threads: OnceLock::new(),
             blocking: BlockingPool::default(),
             budgets: Budgets::default(),
             rejections: RejectionStreaks::default(),
@@ -109,6 +112,16 @@ impl Sinks {
             starting: Mutex::default(),
             open: Mutex::default(),
         }))
+    }
+
+    /// Runs the transactions on a runtime that no flow uses. `world` must spawn its tasks there.
+    ///
+    /// A transaction passes through several tasks for each statement. If each of them had to wait behind thousands of
+    /// busy flows, the database would end the transaction as idle, and nothing would be stored.
+    #[must_use]
+    pub fn with_database_threads(self, runtime: Handle, world: Arc<dyn World>) -> Sinks {
+        self.0.database_threads.get_or_init(|| (runtime, world));
+        self
     }
 
     /// Sets the storage for the positions of sinks that cannot store their own.
@@ -195,7 +208,8 @@ impl Registry {
         if let Some(hub) = held() {
             return Ok(hub);
         }
-        let (Registry { application_name, budgets, .. }, world) = (self, Arc::clone(&self.world));
+        let (runtime, world) = self.database_threads.get_or_init(|| (self.runtime.clone(), Arc::clone(&self.world)));
+        let (Registry { application_name, budgets, .. }, world, _guard) = (self, Arc::clone(world), runtime.enter());
         let hub = kind.start(HubSettings { database, address: &key.1, reach, application_name, budgets, world })?;
         let hubs = &mut self.opened().databases;
         hubs.retain(|_, hub| hub.strong_count() > 0);
@@ -374,6 +388,19 @@ mod tests {
             occupied.await.unwrap().unwrap();
             assert!(opening.await.is_ok());
         });
+    }
+
+    #[test]
+    fn no_task_of_a_database_waits_behind_the_flows() {
+        let secret = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(secret.path(), "postgres://nobody@127.0.0.1:1/none").unwrap();
+        let [flows, databases] = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+        let _sink = flows.block_on(async {
+            let sinks = Sinks::new("tenure/test/1", Arc::new(NoTimeouts))
+                .with_database_threads(databases.handle().clone(), Arc::new(NoTimeouts));
+            sinks.open(spec_with_secret(secret.path())).await.unwrap()
+        });
+        assert_eq!([&flows, &databases].map(|it| it.metrics().num_alive_tasks() > 0), [false, true]);
     }
 
     fn spec_with_secret(secret: &std::path::Path) -> Arc<Spec> {
