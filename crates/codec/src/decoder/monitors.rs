@@ -10,7 +10,7 @@ use super::{
     renaming::Siblings, row::RowReader,
 };
 use crate::{
-    record::{Batch, Position, Rows},
+    record::{Batch, Cell, Position, Rows},
     timestamp,
 };
 
@@ -148,7 +148,7 @@ impl FrameDecoder {
         };
         let clock = unix_millis();
         for (column, cell) in batch.rows.row(last).iter().enumerate() {
-            let time = text_of(cell).and_then(timestamp::unix_millis);
+            let time = if let Cell::Number(_) = cell { None } else { text_of(cell).and_then(timestamp::unix_millis) };
             time.into_iter()
                 .for_each(|time| monitors.data.drift.get_or_insert_default().note_time(column, time, clock));
         }

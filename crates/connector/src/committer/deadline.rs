@@ -87,7 +87,9 @@ impl<P: Payload> Committer<P> {
 
     pub(super) fn free(&mut self, flow: &FlowId) {
         let Some(lane) = self.flows.get_mut(flow) else { return };
-        self.withdrawn.remove(&lane.active);
+        if !self.withdrawn.is_empty() {
+            self.withdrawn.remove(&lane.active);
+        }
         match lane.next.pop_front() {
             Some(next) => {
                 lane.active = next.submission.ticket;

@@ -15,6 +15,7 @@ use crate::{
 const MAX_COPY_BYTES: usize = 8 * 1024 * 1024;
 /// A copy up to this size needs no share of the node's memory for copies.
 const MAX_SMALL_COPY_BYTES: usize = 64 * 1024;
+const MAX_REUSED_BYTES: usize = 256;
 
 pub(in crate::pipeline) struct Journal {
     slot: TakenReader,
@@ -73,7 +74,15 @@ impl Journal {
     }
 
     pub(super) fn committed(&mut self) {
-        self.submitted = None;
+        // The next batch reuses a small buffer, so that a slow feed allocates none.
+        if let Some((Page { entries: Some(mut used), .. }, ..)) = self.submitted.take()
+            && let Some(next) = &mut self.next.entries
+            && next.capacity() == 0
+            && used.capacity() <= MAX_REUSED_BYTES
+        {
+            used.clear();
+            *next = used;
+        }
     }
 
     /// Forgets the entries that have left nothing to write.
