@@ -232,7 +232,15 @@ impl<S: FeedStream> Source for Socket<S> {
         {
             return Poll::Ready(Err(reason));
         }
-        let message = ready!(Pin::new(&mut self.socket).poll_next(cx));
+        let lone = self.socket.get_mut().poll_lone_message(cx, |bytes| {
+            self.call.received_data();
+            take(Chunk { bytes, end: End::Record });
+        });
+        let message = match ready!(lone) {
+            Ok(true) => return Poll::Ready(Ok(())),
+            Ok(false) => ready!(Pin::new(&mut self.socket).poll_next(cx)),
+            Err(error) => Some(Err(Error::Io(error))),
+        };
         Poll::Ready(match message {
             Some(Ok(Message::Close(frame))) => {
                 // Flush the close reply that the WebSocket library has queued.
