@@ -245,6 +245,8 @@ mod tests {
                 lone += 1;
             } else if let Some(message) = socket.next().now_or_never().map(|it| it.unwrap().unwrap()) {
                 all.extend(message.is_binary().then(|| message.into_data().to_vec()));
+            } else {
+                break;
             }
         }
         (all, lone)
