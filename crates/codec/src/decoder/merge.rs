@@ -3,8 +3,10 @@
 //! A record's identity is a hash of its table's key if the document names one, and otherwise of the values that its row
 //! takes from it. A counter or a time that differs by connection therefore does no harm, unless it is stored.
 
+use std::time::Duration;
+
 use tenure_document::flow::{Spec, spec::RowColumn};
-use tenure_flow_rules::continuity::{Alignment, MAX_LAG_MS, Matcher, RepeatRule, Sameness, Seen, WallTime};
+use tenure_flow_rules::continuity::{Alignment, MAX_LAG_MS, Matcher, RepeatRule, Sameness, Seen, WallTime, settle};
 
 use super::{FrameDecoder, Mark};
 use crate::record::{Batch, Cell, Position, Row, identity::stable_hash};
@@ -14,13 +16,38 @@ use crate::record::{Batch, Cell, Position, Row, identity::stable_hash};
 pub struct MergeState {
     /// How far the reader has got in the flow's log.
     pub alignment: Alignment,
-    /// The position of the connection's first match. The log has every stored record above it.
-    anchor: Option<Position>,
+    anchor: Anchor,
+}
+
+/// The positions at which a record would be in the log, if another connection had stored it.
+#[derive(Clone, Debug, Default)]
+struct Anchor {
+    /// The lowest of them that the current connection has delivered.
+    lowest: Option<Position>,
+    /// The highest of them that the reader has delivered, with its arrival. A later connection may repeat the records up
+    /// to here, which the log lacks if this reader has stored them.
+    highest: Option<(Position, WallTime)>,
+}
+
+impl Anchor {
+    /// Notes the connection's next record. A connection is anchored by its first match, or by passing its predecessor.
+    fn note(&mut self, mark: &Mark<'_>, sameness: Sameness, arrived: WallTime, matcher: &Matcher) {
+        let passed = self.highest.as_ref().filter(|(highest, _)| mark.compare(highest).is_some_and(|it| it.is_gt()));
+        let continues = passed.is_some_and(|(_, since)| matcher.is_complete_since(*since));
+        if self.lowest.is_none() && (sameness == Sameness::Stored || continues) {
+            self.lowest = Some(Position((&*mark.text).into()));
+        }
+        if self.lowest.is_some() && (passed.is_some() || self.highest.is_none()) {
+            let (highest, since) = self.highest.get_or_insert_default();
+            highest.set(&mark.text);
+            *since = arrived;
+        }
+    }
 }
 
 impl From<Alignment> for MergeState {
     fn from(alignment: Alignment) -> MergeState {
-        MergeState { alignment, anchor: None }
+        MergeState { alignment, anchor: Anchor::default() }
     }
 }
 
@@ -28,13 +55,14 @@ impl From<Alignment> for MergeState {
 #[derive(Debug)]
 pub struct ConnectionMerge {
     pub(super) rule: RepeatRule,
+    settle: Duration,
     /// Whether each column is part of a record's identity. Any further cells of a row always are.
     columns: Box<[bool]>,
     /// The hash of what the current record gives to the tables that have their own `each`, if there is anything.
     branches: Option<u64>,
     /// `None` for a second connection, which only needs the identities.
     matcher: Option<Matcher>,
-    anchor: Option<Position>,
+    anchor: Anchor,
     /// The frames that arrive up to this time may also have reached the previous connection.
     overlap_end: WallTime,
     /// The log has every record of those frames that is stored above this position.
@@ -76,10 +104,11 @@ impl ConnectionMerge {
         let (rule, skips_conflicts) = (RepeatRule::of(spec), spec.sink.skips_conflicts());
         Box::new(ConnectionMerge {
             rule,
+            settle: settle(spec),
             columns: spec.each_table().iter().flat_map(|it| identifying_columns(it, rule, skips_conflicts)).collect(),
             branches: None,
             matcher: None,
-            anchor: None,
+            anchor: Anchor::default(),
             overlap_end: WallTime::MIN,
             logged_above: None,
             is_open: false,
@@ -93,7 +122,7 @@ impl ConnectionMerge {
 
     /// Also matches the records. `is_late` is true if newer records are already stored.
     pub fn match_with(&mut self, matcher: Matcher, earlier: Option<MergeState>, is_open: bool, is_late: bool) {
-        (self.matcher, self.anchor) = (Some(matcher), earlier.and_then(|state| state.anchor));
+        (self.matcher, self.anchor) = (Some(matcher), earlier.map(|state| state.anchor).unwrap_or_default());
         (self.is_open, self.follows_position) = (is_open, self.rule == RepeatRule::Position && !is_late);
     }
 
@@ -126,13 +155,13 @@ impl ConnectionMerge {
     pub(super) fn arrive(&mut self, unix_micros: i64) {
         self.arrived = unix_micros / 1000;
         if self.is_open && self.matcher.as_mut().is_some_and(|matcher| matcher.release(self.arrived)) {
-            self.anchor = None;
+            self.anchor = Anchor::default();
         }
     }
 
     pub(super) fn reconnect(&mut self) {
         self.matcher.iter_mut().for_each(|matcher| matcher.reconnect(self.arrived));
-        self.anchor = None;
+        self.anchor.lowest = None;
     }
 
     /// Classifies the frame's next record. `row` is absent if the record has no values.
@@ -149,8 +178,8 @@ impl ConnectionMerge {
         }
         let (_, sameness, _) = self.frame[self.next];
         self.next += 1;
-        if let Some(mark) = mark.filter(|_| sameness == Sameness::Stored && self.anchor.is_none()) {
-            self.anchor = Some(Position((&*mark.text).into()));
+        if let Some((mark, matcher)) = mark.zip(self.matcher.as_ref()) {
+            self.anchor.note(mark, sameness, self.arrived, matcher);
         }
         sameness
     }
@@ -188,9 +217,16 @@ impl ConnectionMerge {
         self.frame[self.next - 1].2 = false;
     }
 
-    /// True if the connection has had a match below this position.
+    /// True if the connection has been [anchored](Anchor::note) at or below this position.
     pub(super) fn is_anchored_below(&self, mark: Option<&Mark<'_>>) -> bool {
-        mark.zip(self.anchor.as_ref()).is_some_and(|(mark, anchor)| mark.compare(anchor).is_some_and(|it| it.is_ge()))
+        mark.zip(self.anchor.lowest.as_ref())
+            .and_then(|(mark, lowest)| mark.compare(lowest))
+            .is_some_and(|it| it.is_ge())
+    }
+
+    /// True if the current frame arrived while no other connection was storing records, so that it replays none of them.
+    pub(super) fn was_read_alone(&self) -> bool {
+        self.matcher.as_ref().is_some_and(|matcher| matcher.was_alone(self.arrived, self.settle))
     }
 
     /// True if a record at this position would be in the log if it were stored.

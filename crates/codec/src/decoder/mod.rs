@@ -33,6 +33,8 @@ mod keyed_hash;
 mod leads;
 mod matcher;
 mod merge;
+#[cfg(test)]
+mod merge_tests;
 mod message;
 mod metadata;
 mod monitors;

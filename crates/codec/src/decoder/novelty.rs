@@ -119,6 +119,7 @@ impl RepeatClassifier {
         let proof = match sameness {
             Sameness::Stored => ReplayProof::Found,
             _ if is_missed || rule == RepeatRule::UniqueKey || merge.would_be_logged(mark) => ReplayProof::Missing,
+            _ if merge.was_read_alone() => ReplayProof::Missing,
             _ => self.evidence.proof,
         };
         let is_in_overlap = merge.is_in_overlap();

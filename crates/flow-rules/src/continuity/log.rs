@@ -120,6 +120,10 @@ impl CommitLog {
         arrived < self.complete_since || self.hole.as_ref().is_some_and(|hole| hole.contains(&arrived))
     }
 
+    pub(super) fn is_complete_since(&self, time: WallTime) -> bool {
+        time >= self.complete_since && self.hole.as_ref().is_none_or(|hole| hole.end <= time)
+    }
+
     /// Assumes that the log may lack the records of any time.
     pub(super) fn distrust_times(&mut self) {
         self.complete_since = WallTime::MAX;

@@ -8,7 +8,10 @@
 //! If a connection begins with such a record, it could have begun at any of the copies. The matcher takes the one that
 //! arrived at the nearest time, and corrects that choice when a later record contradicts it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use super::{BacklogPart, CommitLog, MAX_LAG_MS, RepeatRule, SUBSCRIPTION_MS, Seen, WallTime};
 
@@ -92,6 +95,17 @@ impl Matcher {
     /// Treats every record without a match as possibly stored, whenever it has arrived.
     pub fn distrust_times(&mut self) {
         self.log.distrust_times();
+    }
+
+    /// True if the log has every stored record that arrived at `time` or later.
+    pub fn is_complete_since(&self, time: WallTime) -> bool {
+        self.log.is_complete_since(time)
+    }
+
+    /// True if the connection was past any snapshot at the time `arrived`, and another one's records began only later.
+    pub fn was_alone(&self, arrived: WallTime, settle: Duration) -> bool {
+        let opened = self.at.opened.filter(|opened| arrived > opened + settle.as_millis() as i64);
+        opened.and_then(|opened| self.ahead(opened).next()).is_some_and(|stored| stored.arrived > arrived)
     }
 
     /// Returns the state that lets another matcher continue.
