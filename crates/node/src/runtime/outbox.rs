@@ -58,7 +58,9 @@ pub async fn run(
                 }
             }
         }
-        received.drain(..).for_each(|write| waiting.push(write));
+        for FlowWrite { flow, revision, .. } in received.drain(..).filter_map(|write| waiting.push(write)) {
+            on_result(flow, revision, CommitResult::NotNow);
+        }
         while !waiting.is_empty() && in_flight.len() < MAX_CONCURRENT_COMMITS {
             let batch = waiting.take_batch();
             in_flight.push(send(Arc::clone(&world), Arc::clone(&store), batch, on_result.clone()));
@@ -71,7 +73,7 @@ pub async fn run(
 }
 
 /// The writes that are waiting to be committed, in order of arrival. Only the newest write for each flow is kept,
-/// because the node has abandoned the older ones.
+/// because no two of them could both pass their guards.
 #[derive(Default)]
 struct Queue {
     writes: BTreeMap<u64, FlowWrite>,
@@ -85,12 +87,13 @@ impl Queue {
         self.writes.is_empty()
     }
 
-    fn push(&mut self, write: FlowWrite) {
+    /// Returns the write that this one replaces, if the node may be waiting for its result. A result names only the flow
+    /// and the revision, so writes with the same revision share one.
+    fn push(&mut self, write: FlowWrite) -> Option<FlowWrite> {
         self.last_number += 1;
-        if let Some(superseded) = self.numbers.insert(write.flow.clone(), self.last_number) {
-            self.writes.remove(&superseded);
-        }
+        let (earlier, revision) = (self.numbers.insert(write.flow.clone(), self.last_number), write.revision);
         self.writes.insert(self.last_number, write);
+        self.writes.remove(&earlier?).filter(|replaced| replaced.revision != revision)
     }
 
     /// Takes as many of the oldest writes as fit in one commit.
@@ -150,5 +153,21 @@ fn result_of(write: &FlowWrite, committed: &Committed) -> CommitResult {
         Committed::Refused(Guard::CreatedAt(key, _)) if write.target.as_ref() == Some(key) => CommitResult::TargetGone,
         Committed::Refused(_) => CommitResult::Refused,
         Committed::Unavailable(_) | Committed::Unknown(_) => CommitResult::NotNow,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replaced_write_needs_a_result_unless_its_successor_has_the_same_revision() {
+        let mut queue = Queue::default();
+        let replaced = [("a", 1), ("b", 1), ("a", 2), ("a", 2)].map(|(flow, revision)| {
+            let (flow, revision) = (FlowId::new(flow).unwrap(), Revision(revision));
+            queue.push(FlowWrite { flow, revision, txn: Txn::new(), target: None }).map(|write| write.revision.0)
+        });
+        assert_eq!(replaced, [None, None, Some(1), None]);
+        assert_eq!(Vec::from_iter(queue.take_batch().iter().map(|write| write.revision.0)), [1, 2]);
     }
 }
