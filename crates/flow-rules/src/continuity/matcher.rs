@@ -104,8 +104,12 @@ impl Matcher {
 
     /// True if the connection was past any snapshot at the time `arrived`, and another one's records began only later.
     pub fn was_alone(&self, arrived: WallTime, settle: Duration) -> bool {
-        let opened = self.at.opened.filter(|opened| arrived > opened + settle.as_millis() as i64);
-        opened.and_then(|opened| self.ahead(opened).next()).is_some_and(|stored| stored.arrived > arrived)
+        self.at.opened.is_some_and(|opened| {
+            let next = || self.log.get(self.log.first_since(opened + SUBSCRIPTION_MS));
+            arrived > opened + settle.as_millis() as i64
+                && self.log.is_complete_since(opened)
+                && next().is_some_and(|stored| stored.arrived > arrived)
+        })
     }
 
     /// Returns the state that lets another matcher continue.
