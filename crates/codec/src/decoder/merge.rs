@@ -11,6 +11,9 @@ use tenure_flow_rules::continuity::{Alignment, MAX_LAG_MS, Matcher, RepeatRule, 
 use super::{FrameDecoder, Mark};
 use crate::record::{Batch, Cell, Position, Row, identity::stable_hash};
 
+/// Limits the revisions of the ledger that one batch causes. Further records remain counted as missing.
+const MAX_RECOVERED_RUNS: usize = 16;
+
 /// What a later decoder needs to continue with the same reader's frames.
 #[derive(Clone, Debug, Default)]
 pub struct MergeState {
@@ -51,6 +54,17 @@ impl From<Alignment> for MergeState {
     }
 }
 
+/// Consecutive records that an adopted reader has kept, and that the previous holder has skipped.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Recovered {
+    /// The number of their positions.
+    pub count: u64,
+    /// The last of those.
+    pub last: Position,
+    /// When the first record arrived.
+    pub since: WallTime,
+}
+
 /// The state of a decoder whose records another connection may deliver too.
 #[derive(Debug)]
 pub struct ConnectionMerge {
@@ -77,6 +91,10 @@ pub struct ConnectionMerge {
     frame: Vec<(Seen, Sameness, bool)>,
     next: usize,
     unlogged: Vec<Seen>,
+    /// The recovered records of the next batch, and those of the batch in flight.
+    recovered: (Vec<Recovered>, Vec<Recovered>),
+    /// The highest recovered position, and whether it is that of the connection's latest record.
+    recovered_up_to: Option<(Position, bool)>,
 }
 
 /// Returns whether each column of a table helps to identify a record.
@@ -117,6 +135,8 @@ impl ConnectionMerge {
             frame: Vec::new(),
             next: 0,
             unlogged: Vec::new(),
+            recovered: Default::default(),
+            recovered_up_to: None,
         })
     }
 
@@ -152,6 +172,31 @@ impl ConnectionMerge {
         std::mem::take(&mut self.unlogged)
     }
 
+    /// Notes that the records so far are being written.
+    pub fn submit(&mut self) {
+        self.recovered.1 = std::mem::take(&mut self.recovered.0);
+    }
+
+    /// Returns the recovered records of the batch that was submitted last.
+    pub fn take_recovered(&mut self) -> Vec<Recovered> {
+        std::mem::take(&mut self.recovered.1)
+    }
+
+    /// Notes the position of the latest record if it is recovered. Each position counts once, even if it is decoded again.
+    pub(super) fn note_recovery(&mut self, mark: Option<&Mark<'_>>) {
+        let follows = self.recovered_up_to.as_mut().is_some_and(|(_, is_latest)| std::mem::take(is_latest));
+        let is_new = |mark: &Mark<'_>| self.recovered_up_to.as_ref().is_none_or(|(known, _)| mark.is_above(known));
+        let has_room = follows || self.recovered.0.len() < MAX_RECOVERED_RUNS;
+        let Some(last) = mark.filter(|mark| has_room && is_new(mark)).map(|mark| Position((&*mark.text).into())) else {
+            return;
+        };
+        self.recovered_up_to = Some((last.clone(), true));
+        match self.recovered.0.last_mut().filter(|_| follows) {
+            Some(run) => (run.count, run.last) = (run.count + 1, last),
+            None => self.recovered.0.push(Recovered { count: 1, last, since: self.arrived }),
+        }
+    }
+
     pub(super) fn arrive(&mut self, unix_micros: i64) {
         self.arrived = unix_micros / 1000;
         if self.is_open && self.matcher.as_mut().is_some_and(|matcher| matcher.release(self.arrived)) {
@@ -162,6 +207,7 @@ impl ConnectionMerge {
     pub(super) fn reconnect(&mut self) {
         self.matcher.iter_mut().for_each(|matcher| matcher.reconnect(self.arrived));
         self.anchor.lowest = None;
+        self.note_recovery(None);
     }
 
     /// Classifies the frame's next record. `row` is absent if the record has no values.

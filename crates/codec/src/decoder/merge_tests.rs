@@ -54,13 +54,14 @@ fn holders_log(spec: &Spec, has_hole: bool) -> CommitLog {
     log
 }
 
-/// Each connection has the second at which it opens, and its records. Returns the stored records, and the number of
-/// rejected ones.
-fn take_over(connections: &[(i64, RangeInclusive<i64>)], has_hole: bool) -> (Vec<i64>, usize) {
+/// Each connection has the second at which it opens, and its records. Returns the stored records, the number of
+/// rejected ones, and the lengths of the runs that fill the holder's gap.
+fn take_over(connections: &[(i64, RangeInclusive<i64>)], has_hole: bool) -> (Vec<i64>, usize, Vec<u64>) {
     let spec = flow();
     let matcher = Matcher::of(&holders_log(&spec, has_hole), &part(2), true, None, RepeatRule::Position);
     let (mut merge, mut batch) = (ConnectionMerge::new(&spec), Batch::default());
     merge.match_with(matcher, None, true, false);
+    merge.note_adoption(START_MS + 61_000, None);
     let mut standby = FrameDecoder::new(&spec, Some(Position("60".into())));
     standby.set_merge(Some(merge));
     for (opened, records) in connections {
@@ -68,28 +69,31 @@ fn take_over(connections: &[(i64, RangeInclusive<i64>)], has_hole: bool) -> (Vec
         standby.reconnect(None);
         records.clone().for_each(|n| deliver(&mut standby, n, n.max(*opened), &mut batch));
     }
-    (rows(&spec, &batch).iter().map(|row| row["n"].as_i64().unwrap()).collect(), batch.rejected.len())
+    let merge = standby.merge().unwrap();
+    merge.submit();
+    let runs = merge.take_recovered().iter().map(|run| run.count).collect();
+    (rows(&spec, &batch).iter().map(|row| row["n"].as_i64().unwrap()).collect(), batch.rejected.len(), runs)
 }
 
 #[test]
 fn a_standby_that_has_reconnected_keeps_the_records_that_the_holder_has_missed() {
     // The records 57 to 59 arrive so close to the holder's 60 that they may be that record with other values.
     let stored = Vec::from_iter((3..=56).chain([61]));
-    assert_eq!(take_over(&[(0, 1..=3), (4, 4..=61)], false), (stored, 3));
+    assert_eq!(take_over(&[(0, 1..=3), (4, 4..=61)], false), (stored, 3, vec![1, 56]));
 }
 
 #[test]
 fn the_snapshot_of_a_standbys_next_connection_is_not_stored_again() {
-    assert_eq!(take_over(&[(0, 1..=5), (7, 0..=7)], false), (vec![3, 4, 5, 6, 7], 0));
+    assert_eq!(take_over(&[(0, 1..=5), (7, 0..=7)], false), (vec![3, 4, 5, 6, 7], 0, vec![3, 2]));
 }
 
 #[test]
 fn a_snapshot_is_not_stored_if_the_log_may_lack_its_records() {
-    assert_eq!(take_over(&[(0, 1..=2), (10, 3..=5)], true), (vec![], 0));
+    assert_eq!(take_over(&[(0, 1..=2), (10, 3..=5)], true), (vec![], 0, vec![]));
 }
 
 #[test]
 fn without_any_match_only_the_start_of_a_connection_counts_as_a_snapshot() {
-    let after_settle = (31..=59).count();
-    assert_eq!(take_over(&[(10, 0..=0), (10, 10..=61)], false), (vec![61], after_settle));
+    // The records 31 to 59 arrive after `settle`.
+    assert_eq!(take_over(&[(10, 0..=0), (10, 10..=61)], false), (vec![61], 29, vec![29]));
 }

@@ -84,7 +84,7 @@ pub use column_arrival::Arrival;
 pub use condition::ConditionMatcher;
 pub use frames::FrameDecoder;
 pub use framing::{FrameScanner, PlainLines};
-pub use merge::{ConnectionMerge, MergeState};
+pub use merge::{ConnectionMerge, MergeState, Recovered};
 pub use metadata::{BrokerFacts, HeaderVisitor, MessageMetadata};
 pub use novelty::{FrameEvidence, ReplayProof};
 pub use observer::sample;

@@ -116,10 +116,11 @@ impl RepeatClassifier {
             (merge.classify(record.0, row, mark), merge.rule, merge.follows_position);
         // The record lies among matched ones, so reaching the last stored record does not show that it is stored.
         let is_missed = matches!(sameness, Sameness::New | Sameness::Ambiguous) && merge.is_anchored_below(mark);
+        let was_alone = sameness != Sameness::Stored && merge.was_read_alone();
         let proof = match sameness {
             Sameness::Stored => ReplayProof::Found,
             _ if is_missed || rule == RepeatRule::UniqueKey || merge.would_be_logged(mark) => ReplayProof::Missing,
-            _ if merge.was_read_alone() => ReplayProof::Missing,
+            _ if was_alone => ReplayProof::Missing,
             _ => self.evidence.proof,
         };
         let is_in_overlap = merge.is_in_overlap();
@@ -142,6 +143,9 @@ impl RepeatClassifier {
             (Sameness::Ambiguous | Sameness::Unlogged, _) => self.resolve(by_position, is_contested),
         };
         self.merge.iter_mut().filter(|_| novelty == Novelty::Repeat).for_each(|merge| merge.note_repeat());
+        let is_recovered =
+            is_in_overlap && (is_missed || was_alone) && by_position != Novelty::RISING && novelty != Novelty::Repeat;
+        self.merge.iter_mut().for_each(|merge| merge.note_recovery(mark.filter(|_| is_recovered)));
         novelty
     }
 

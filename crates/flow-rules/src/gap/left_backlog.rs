@@ -37,7 +37,7 @@ pub struct LateRecords {
     pub reader: Token,
     /// When the latest one arrived, on the wall clock of its node.
     pub arrived: SinkTime,
-    /// Their number.
+    /// Their number. It is 0 for records that a second connection has received, because no backlog's count includes those.
     pub lines: u64,
     /// The number of their records, without repeated and filtered ones.
     pub records: u64,
@@ -127,6 +127,21 @@ impl BacklogOutcome {
 }
 
 impl LateRecords {
+    /// Describes consecutive records up to the position `last`, which the adopted `reader` has received from `since` on.
+    pub fn recovered(reader: Token, since: SinkTime, records: u64, last: String) -> LateRecords {
+        let (position_before, last_position) = (None, Some(last));
+        LateRecords {
+            reader,
+            arrived: since,
+            lines: 0,
+            records,
+            filtered: 0,
+            repeated: 0,
+            position_before,
+            last_position,
+        }
+    }
+
     fn subtract_from(&self, gaps: &mut [Gap]) {
         let mut is_after_move = false;
         for gap in gaps {
@@ -134,7 +149,7 @@ impl LateRecords {
                 if let Some(found @ 1..) = self.within_jump(gap) {
                     return subtract(gap, found, GapRecords::Delayed);
                 }
-                if gap.position_after.is_none() && is_interruption(gap) && !is_after_move {
+                if self.lines > 0 && gap.position_after.is_none() && is_interruption(gap) && !is_after_move {
                     // The feed may have sent further records while no node was reading it.
                     return subtract(gap, self.lines, GapRecords::Unknown);
                 }
@@ -275,6 +290,18 @@ mod tests {
             let outcome = BacklogOutcome::Arrived(LateRecords { lines, repeated: 4, ..late.clone() });
             assert_eq!(revised([gap(2, Missing, Some((12, 18)))], &[outcome]), (Missing, Some(4)));
         }
+    }
+
+    #[test]
+    fn a_standbys_records_are_subtracted_only_from_a_jump_that_contains_them() {
+        let recovered = |records, last: &str| {
+            [BacklogOutcome::Arrived(LateRecords::recovered(Token::first(1, 3), 210_000, records, last.to_owned()))]
+        };
+        let jump = || [gap(2, Missing, Some((144, 149)))];
+        assert_eq!(revised(jump(), &recovered(3, "148")), (Missing, Some(1)));
+        assert_eq!(revised(jump(), &recovered(4, "148")), (Delayed, None));
+        assert_eq!(revised(jump(), &recovered(2, "151")), (Missing, Some(4)));
+        assert_eq!(revised([gap(2, Missing, None)], &recovered(3, "148")).0, Missing);
     }
 
     #[test]

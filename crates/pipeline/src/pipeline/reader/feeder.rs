@@ -10,7 +10,7 @@ use tenure_codec::{
     decoder::{Decoded, FrameEvidence, ReplayProof},
     record::Position,
 };
-use tenure_flow_rules::gap::BacklogEvent;
+use tenure_flow_rules::gap::{BacklogEvent, LateRecords};
 
 use self::search::{Search, SearchResult};
 use crate::{
@@ -273,6 +273,7 @@ impl Feeder {
         let seq = writer.seq + 1;
         if let Some(merge) = writer.merge() {
             self.drain.log_batch(pass, self.handled, seq, merge);
+            merge.submit();
         }
         (self.handled, pass.at.context) = (pass.at.offset, writer.context());
         let batch = writer.next_batch();
@@ -297,6 +298,11 @@ impl Feeder {
         BatchCounts { rows: 0, rejected: 0, ..counts }.add_to(&parts.gauge);
         if pass.is_late && counts.rows > u64::from(writer.skipped_rows()) {
             writer.report_backlog_event(BacklogEvent::StoredLate, pass.at.arrived, parts);
+        }
+        // An earlier holder's records are reported when its stretch is released.
+        for run in writer.merge().filter(|_| pass.is_own).map(|merge| merge.take_recovered()).unwrap_or_default() {
+            let late = LateRecords::recovered(pass.key.reader, run.since, run.count, run.last.0.to_string());
+            Writer::report_late_records(late, parts);
         }
         self.review_takeover(writer, parts);
     }
