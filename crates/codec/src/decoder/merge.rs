@@ -8,11 +8,11 @@ use std::time::Duration;
 use tenure_document::flow::{Spec, spec::RowColumn};
 use tenure_flow_rules::continuity::{Alignment, MAX_LAG_MS, Matcher, RepeatRule, Sameness, Seen, WallTime, settle};
 
-use super::{FrameDecoder, Mark};
+use super::{
+    FrameDecoder, Mark,
+    recovered::{RecoveredRun, RecoveredRuns},
+};
 use crate::record::{Batch, Cell, Position, Row, identity::stable_hash};
-
-/// Limits the revisions of the ledger that one batch causes. Further records remain counted as missing.
-const MAX_RECOVERED_RUNS: usize = 16;
 
 /// What a later decoder needs to continue with the same reader's frames.
 #[derive(Clone, Debug, Default)]
@@ -27,23 +27,28 @@ pub struct MergeState {
 struct Anchor {
     /// The lowest of them that the current connection has delivered.
     lowest: Option<Position>,
-    /// The highest of them that the reader has delivered, with its arrival. A later connection may repeat the records up
-    /// to here, which the log lacks if this reader has stored them.
-    highest: Option<(Position, WallTime)>,
+    /// The highest of them that the reader has delivered. A later connection may repeat the records up to here, which
+    /// the log lacks if this reader has stored them.
+    highest: Option<Position>,
+    /// The number of the reader's furthest match.
+    last_match: Option<u64>,
 }
 
 impl Anchor {
-    /// Notes the connection's next record. A connection is anchored by its first match, or by passing its predecessor.
+    /// Notes the connection's next record. A connection is anchored by its first match. It is also anchored by passing
+    /// its predecessor, unless another connection has stored records meanwhile, which a snapshot may repeat in another
+    /// form.
     fn note(&mut self, mark: &Mark<'_>, sameness: Sameness, arrived: WallTime, matcher: &Matcher) {
-        let passed = self.highest.as_ref().filter(|(highest, _)| mark.compare(highest).is_some_and(|it| it.is_gt()));
-        let continues = passed.is_some_and(|(_, since)| matcher.is_complete_since(*since));
-        if self.lowest.is_none() && (sameness == Sameness::Stored || continues) {
+        let is_highest = self.highest.as_ref().is_none_or(|highest| mark.compare(highest).is_some_and(|it| it.is_gt()));
+        if sameness == Sameness::Stored {
+            self.last_match = matcher.furthest_match();
+        }
+        let continues = || is_highest && self.last_match.is_some_and(|last| matcher.is_next_later(last, arrived));
+        if self.lowest.is_none() && (sameness == Sameness::Stored || continues()) {
             self.lowest = Some(Position((&*mark.text).into()));
         }
-        if self.lowest.is_some() && (passed.is_some() || self.highest.is_none()) {
-            let (highest, since) = self.highest.get_or_insert_default();
-            highest.set(&mark.text);
-            *since = arrived;
+        if self.lowest.is_some() && is_highest {
+            self.highest.get_or_insert_default().set(&mark.text);
         }
     }
 }
@@ -54,15 +59,15 @@ impl From<Alignment> for MergeState {
     }
 }
 
-/// Consecutive records that an adopted reader has kept, and that the previous holder has skipped.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Recovered {
-    /// The number of their positions.
-    pub count: u64,
-    /// The last of those.
-    pub last: Position,
-    /// When the first record arrived.
-    pub since: WallTime,
+/// What is known about a record of the current frame.
+#[derive(Debug)]
+struct FrameRecord {
+    seen: Seen,
+    sameness: Sameness,
+    /// Whether it is to be logged.
+    is_new: bool,
+    /// Its position, if it is [recovered](super::recovered).
+    recovered: Option<Position>,
 }
 
 /// The state of a decoder whose records another connection may deliver too.
@@ -86,15 +91,11 @@ pub struct ConnectionMerge {
     /// Whether the frames directly follow the stored position, so that a record's position shows whether it is new.
     pub(super) follows_position: bool,
     arrived: WallTime,
-    /// The current frame's records, with what the log says about them, and whether they are to be logged. A frame can be
-    /// decoded more than once, but each record must be matched only once.
-    frame: Vec<(Seen, Sameness, bool)>,
+    /// A frame can be decoded more than once, but each record must be matched and counted only once.
+    frame: Vec<FrameRecord>,
     next: usize,
     unlogged: Vec<Seen>,
-    /// The recovered records of the next batch, and those of the batch in flight.
-    recovered: (Vec<Recovered>, Vec<Recovered>),
-    /// The highest recovered position, and whether it is that of the connection's latest record.
-    recovered_up_to: Option<(Position, bool)>,
+    recovered: RecoveredRuns,
 }
 
 /// Returns whether each column of a table helps to identify a record.
@@ -135,8 +136,7 @@ impl ConnectionMerge {
             frame: Vec::new(),
             next: 0,
             unlogged: Vec::new(),
-            recovered: Default::default(),
-            recovered_up_to: None,
+            recovered: RecoveredRuns::default(),
         })
     }
 
@@ -174,27 +174,12 @@ impl ConnectionMerge {
 
     /// Notes that the records so far are being written.
     pub fn submit(&mut self) {
-        self.recovered.1 = std::mem::take(&mut self.recovered.0);
+        self.recovered.submit();
     }
 
     /// Returns the recovered records of the batch that was submitted last.
-    pub fn take_recovered(&mut self) -> Vec<Recovered> {
-        std::mem::take(&mut self.recovered.1)
-    }
-
-    /// Notes the position of the latest record if it is recovered. Each position counts once, even if it is decoded again.
-    pub(super) fn note_recovery(&mut self, mark: Option<&Mark<'_>>) {
-        let follows = self.recovered_up_to.as_mut().is_some_and(|(_, is_latest)| std::mem::take(is_latest));
-        let is_new = |mark: &Mark<'_>| self.recovered_up_to.as_ref().is_none_or(|(known, _)| mark.is_above(known));
-        let has_room = follows || self.recovered.0.len() < MAX_RECOVERED_RUNS;
-        let Some(last) = mark.filter(|mark| has_room && is_new(mark)).map(|mark| Position((&*mark.text).into())) else {
-            return;
-        };
-        self.recovered_up_to = Some((last.clone(), true));
-        match self.recovered.0.last_mut().filter(|_| follows) {
-            Some(run) => (run.count, run.last) = (run.count + 1, last),
-            None => self.recovered.0.push(Recovered { count: 1, last, since: self.arrived }),
-        }
+    pub fn take_recovered(&mut self) -> Vec<RecoveredRun> {
+        self.recovered.take_submitted()
     }
 
     pub(super) fn arrive(&mut self, unix_micros: i64) {
@@ -207,7 +192,7 @@ impl ConnectionMerge {
     pub(super) fn reconnect(&mut self) {
         self.matcher.iter_mut().for_each(|matcher| matcher.reconnect(self.arrived));
         self.anchor.lowest = None;
-        self.note_recovery(None);
+        self.recovered.note(None, self.arrived);
     }
 
     /// Classifies the frame's next record. `row` is absent if the record has no values.
@@ -220,9 +205,9 @@ impl ConnectionMerge {
                 is_expected: identity.is_some(),
             };
             let sameness = self.matcher.as_mut().map_or(Sameness::Unlogged, |matcher| matcher.classify(seen));
-            self.frame.push((seen, sameness, sameness != Sameness::Stored));
+            self.frame.push(FrameRecord { seen, sameness, is_new: sameness != Sameness::Stored, recovered: None });
         }
-        let (_, sameness, _) = self.frame[self.next];
+        let sameness = self.frame[self.next].sameness;
         self.next += 1;
         if let Some((mark, matcher)) = mark.zip(self.matcher.as_ref()) {
             self.anchor.note(mark, sameness, self.arrived, matcher);
@@ -260,7 +245,12 @@ impl ConnectionMerge {
 
     /// Notes that the record which was classified last repeats one of its own connection.
     pub(super) fn note_repeat(&mut self) {
-        self.frame[self.next - 1].2 = false;
+        self.frame[self.next - 1].is_new = false;
+    }
+
+    /// Notes the position of the record that was classified last, if it is [recovered](super::recovered).
+    pub(super) fn note_recovery(&mut self, mark: Option<&Mark<'_>>) {
+        self.frame[self.next - 1].recovered = mark.map(|mark| Position((&*mark.text).into()));
     }
 
     /// True if the connection has been [anchored](Anchor::note) at or below this position.
@@ -270,7 +260,7 @@ impl ConnectionMerge {
             .is_some_and(|it| it.is_ge())
     }
 
-    /// True if the current frame arrived while no other connection was storing records, so that it replays none of them.
+    /// See [`Matcher::was_alone`]. Such a frame replays none of the other connection's records.
     pub(super) fn was_read_alone(&self) -> bool {
         self.matcher.as_ref().is_some_and(|matcher| matcher.was_alone(self.arrived, self.settle))
     }
@@ -297,7 +287,10 @@ impl ConnectionMerge {
         let is_stored = is_rejected
             && self.frame.is_empty()
             && self.classify(&String::from_utf8_lossy(bytes), None, None) == Sameness::Stored;
-        self.unlogged.extend(self.frame.drain(..).filter(|(.., is_new)| *is_new).map(|(seen, ..)| seen));
+        for FrameRecord { seen, is_new, recovered, .. } in self.frame.drain(..) {
+            self.unlogged.extend(is_new.then_some(seen));
+            self.recovered.note(recovered, seen.arrived);
+        }
         self.next = 0;
         is_stored
     }

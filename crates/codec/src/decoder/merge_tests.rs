@@ -89,7 +89,15 @@ fn the_snapshot_of_a_standbys_next_connection_is_not_stored_again() {
 
 #[test]
 fn a_snapshot_is_not_stored_if_the_log_may_lack_its_records() {
-    assert_eq!(take_over(&[(0, 1..=2), (10, 3..=5)], true), (vec![], 0, vec![]));
+    for opened in [0, 9] {
+        assert_eq!(take_over(&[(opened, 1..=2), (10, 3..=5)], true), (vec![], 0, vec![]));
+    }
+}
+
+#[test]
+fn a_snapshot_is_not_stored_if_the_holder_has_stored_records_since_the_last_match() {
+    // The holder's record 2 may be one of these in another form.
+    assert_eq!(take_over(&[(0, 1..=1), (10, 3..=5)], false), (vec![], 0, vec![]));
 }
 
 #[test]

@@ -97,9 +97,15 @@ impl Matcher {
         self.log.distrust_times();
     }
 
-    /// True if the log has every stored record that arrived at `time` or later.
-    pub fn is_complete_since(&self, time: WallTime) -> bool {
-        self.log.is_complete_since(time)
+    /// Returns the number of the connection's furthest match.
+    pub fn furthest_match(&self) -> Option<u64> {
+        self.at.first_match.and(self.at.cursor.checked_sub(1))
+    }
+
+    /// True if the next record that was stored after the one with this number arrived later than `time`.
+    pub fn is_next_later(&self, number: u64, time: WallTime) -> bool {
+        let pair = self.log.get(number).zip(self.log.get(number + 1));
+        pair.is_some_and(|(stored, next)| self.log.is_complete_since(stored.arrived) && next.arrived > time)
     }
 
     /// True if the connection was past any snapshot at the time `arrived`, and another one's records began only later.

@@ -30,14 +30,16 @@ pub struct LeftBacklog {
     pub seq: Option<u64>,
 }
 
-/// Lines or messages of an earlier holder that have been stored, rejected, or recorded as lost in a gap of their own.
+/// Lines or messages of an earlier holder or of an adopted reader, which have been stored, rejected, or recorded as
+/// lost in a gap of their own.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LateRecords {
     /// The token under which they were read.
     pub reader: Token,
-    /// When the latest one arrived, on the wall clock of its node.
+    /// When one of them arrived, on the wall clock of its node. Gaps that ended earlier are not revised.
     pub arrived: SinkTime,
-    /// Their number. It is 0 for records that a second connection has received, because no backlog's count includes those.
+    /// Their number. It is 0 for records that a second connection has received, because no backlog's count includes
+    /// those.
     pub lines: u64,
     /// The number of their records, without repeated and filtered ones.
     pub records: u64,
@@ -127,7 +129,8 @@ impl BacklogOutcome {
 }
 
 impl LateRecords {
-    /// Describes consecutive records up to the position `last`, which the adopted `reader` has received from `since` on.
+    /// Describes consecutive records up to the position `last`, which the adopted `reader` has received from `since`
+    /// on.
     pub fn recovered(reader: Token, since: SinkTime, records: u64, last: String) -> LateRecords {
         let (position_before, last_position) = (None, Some(last));
         LateRecords {

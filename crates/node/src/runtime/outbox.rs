@@ -87,8 +87,8 @@ impl Queue {
         self.writes.is_empty()
     }
 
-    /// Returns the write that this one replaces, if the node may be waiting for its result. A result names only the flow
-    /// and the revision, so writes with the same revision share one.
+    /// Returns the write that this one replaces, if the node may be waiting for its result. A result names only the
+    /// flow and the revision, so writes with the same revision share one.
     fn push(&mut self, write: FlowWrite) -> Option<FlowWrite> {
         self.last_number += 1;
         let (earlier, revision) = (self.numbers.insert(write.flow.clone(), self.last_number), write.revision);
