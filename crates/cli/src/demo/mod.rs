@@ -85,7 +85,7 @@ pub async fn run(args: Args) -> Result<ExitCode> {
     })
 }
 
-/// Maximum time to wait for the records that were sent to be stored, after a block of the database and at the end.
+/// Maximum time to wait for the records after a block of the database, and for any progress at the end.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -446,10 +446,10 @@ impl Demo {
 
     /// Stops the feeds, waits for the remaining records to be stored, shuts the nodes down and prints the summary.
     async fn close(&mut self, server: &FeedServer) -> Result<ExitCode> {
-        self.show.finish();
         server.stop_production();
         self.show.event(&format!("stopped the feeds after {} records", number(server.sent())));
         let at_deadline = self.wait_until_stored(server).await?;
+        self.show.finish();
         self.table().await;
         self.fleet.shut_down(SHUTDOWN_TIMEOUT).await.into_diagnostic()?;
         let count = self.count(server)?;
@@ -480,13 +480,19 @@ impl Demo {
         Ok(if balance.is_even() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// Waits until every record that was sent is stored, or until `CATCH_UP_TIMEOUT` has passed.
+    /// Waits until every record that was sent is stored, or until the nodes have neither stored a record nor filled a gap
+    /// for `CATCH_UP_TIMEOUT`. On a busy machine, they may be far behind without having lost anything.
     async fn wait_until_stored(&mut self, server: &FeedServer) -> Result<RowCounter> {
         let start = Instant::now();
+        let (mut most_done, mut advanced_at) = (0, start);
         loop {
-            let late = start.elapsed() >= CATCH_UP_TIMEOUT;
+            let (stored, (_, filled)) = (self.stored(), balance::gaps_sqlite(&self.database).unwrap_or_default());
+            if stored + u64::from(filled) > most_done {
+                (most_done, advanced_at) = (stored + u64::from(filled), Instant::now());
+            }
+            let late = advanced_at.elapsed() >= CATCH_UP_TIMEOUT;
             // The full comparison is expensive, so run it only once the row count suggests that everything has arrived.
-            if late || self.stored() >= server.sent() {
+            if late || stored >= server.sent() {
                 let count = self.count(server)?;
                 let balance = count.balance();
                 if late || balance.is_even() {
@@ -495,8 +501,7 @@ impl Demo {
                     return Ok(count);
                 }
             }
-            self.fleet.check().into_diagnostic()?;
-            sleep(POLL_INTERVAL).await;
+            self.poll(server).await?;
         }
     }
 
