@@ -356,6 +356,13 @@ impl FlowGaps<'_> {
             let is_rewind = interruption.reason == reasons::SINK_REWOUND;
             continued = (!is_rewind).then(|| (open.last_commit_at, open.position_before.clone()));
         }
+        // A stall only delays records. A feed that cannot resume may lose them as soon as it is no longer read.
+        let is_stall = |gap: &&mut Gap| gap.reason == reasons::SINK_STALLED;
+        if let Some(stall) =
+            self.gaps.last_mut().filter(is_stall).filter(|_| known_start.is_some() && !interruption.resumes)
+        {
+            stall.ended_at = stall.ended_at.min(Some(start.max(stall.started_at)));
+        }
         let seq = before.map_or(0, |before| before.seq);
         let mut gap = self.next_gap(seq, interruption, start);
         (gap.last_commit_at, gap.position_before) = continued.unwrap_or_else(|| {
@@ -731,6 +738,18 @@ mod tests {
 
     fn missing(gaps: &[Gap]) -> Vec<(&str, Option<u64>)> {
         gaps.iter().map(|gap| (gap.reason.as_str(), gap.missing)).collect()
+    }
+
+    #[test]
+    fn a_gap_that_begins_during_a_stall_ends_that_stall() {
+        for (unread_since, boundary) in [(500, 1_000), (2_000, 2_000), (7_000, 6_000)] {
+            let (mut gaps, (from, to)) = (Vec::new(), (Moment(1_000), Moment(6_000)));
+            let (position_before, position_after) = (Some("9".to_owned()), Some("10".to_owned()));
+            apply(&mut gaps, GapEvent::Stalled { seq: 1, from, to, position_before, position_after, is_live: true });
+            claim(&mut gaps, GapKind::Planned, "balance", unread_since);
+            let start = boundary.max(unread_since as SinkTime);
+            assert_eq!((gaps[0].ended_at, gaps[1].started_at), (Some(boundary), start));
+        }
     }
 
     #[test]
