@@ -2,6 +2,7 @@
 //! the result.
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
@@ -353,17 +354,16 @@ impl Demo {
         Ok(())
     }
 
+    /// Waits until each feed has had a reader. While flows are moving, they need not all have one at the same moment.
     async fn wait_until_all_read(&mut self, server: &FeedServer) -> Result<()> {
-        let start = Instant::now();
-        while server.read_now() < usize::from(self.args.feeds) {
+        let (start, feeds) = (Instant::now(), usize::from(self.args.feeds));
+        let mut read = BTreeSet::from_iter(server.ledger().read_now());
+        while read.len() < feeds {
             if start.elapsed() > STARTUP_TIMEOUT {
-                let read = server.read_now();
-                return Err(miette!(
-                    "only {read} of {} feeds are being read after {STARTUP_TIMEOUT:?}",
-                    self.args.feeds
-                ));
+                return Err(miette!("only {} of {feeds} feeds have been read within {STARTUP_TIMEOUT:?}", read.len()));
             }
             self.poll(server).await?;
+            read.extend(server.ledger().read_now());
         }
         Ok(())
     }
