@@ -44,10 +44,18 @@ pub fn has_backlog(flow: &Document) -> bool {
     !is_sent_again && !is_read_on_demand && !source.has_pages && can_fail && !flow.copies_body()
 }
 
-/// True if the flow has a backlog and cannot resume. All of its records pass through the backlog. A feed that resumes
-/// uses its backlog only after a write has failed.
+/// True if the flow has a backlog and cannot resume. A feed that resumes uses its backlog only after a write has failed.
 pub fn is_live(flow: &Document) -> bool {
     has_backlog(flow) && !sends_position(flow)
+}
+
+/// True if a live feed's records need not pass through its backlog while the sink keeps up. The backlog is where two
+/// connections are compared, responses are remembered, and records wait for a reply, a file or a rate limit.
+pub fn may_bypass_backlog(flow: &Document) -> bool {
+    let source = flow.source.capabilities();
+    let is_plain_stream = source.poll_interval.is_none() && !source.acknowledges && !source.keeps_position;
+    let waits = flow.sink.settings().writes_files() || flow.supervision.max_rate.is_some();
+    is_live(flow) && is_plain_stream && !waits && flow.continuity.is_none()
 }
 
 /// True if only a forced stop may discard the flow's backlog. A feed that resumes, or an MQTT flow, can be removed

@@ -12,10 +12,6 @@ use tenure_document::{
 
 /// The pause between two rounds of the thread that reads slow feeds. Rows wait much longer than this for their commit.
 pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
-/// The longest time for which a flow stops reading while it waits for a commit. Most commits come earlier.
-pub const MAX_READ_PAUSE: Duration = Duration::from_millis(200);
-/// A flow that has read this much for one batch keeps reading during the write, because its socket might fill up.
-pub const MIN_OVERLAPPED_BYTES: u32 = 32 * 1024;
 /// The longest time for which the shared thread works in one round. The flows that it has not reached by then leave it.
 pub const MAX_ROUND_DURATION: Duration = Duration::from_millis(30);
 /// How often the shared thread polls one pipeline in a round. A pipeline that still has work then leaves, because it
@@ -58,15 +54,6 @@ impl ThreadChoice {
 /// Returns how often the shared thread may poll its next pipeline, in a round that has `lasted` this long.
 pub fn allowed_polls(lasted: Duration) -> usize {
     if lasted < MAX_ROUND_DURATION { MAX_POLLS_PER_ROUND } else { 0 }
-}
-
-/// Returns whether a flow that [may delay its reads](may_delay_reads) stops reading while a batch is written. The next
-/// batch cannot be written before that commit, so one read after it adds no latency.
-///
-/// A flow with one record per batch has no reads to save. After a full batch, the flow must read on, because the size
-/// limit grows only if the next batch fills up during the write.
-pub fn pauses_reads(records: usize, is_full: bool, read_bytes: u32) -> bool {
-    records > 1 && !is_full && read_bytes < MIN_OVERLAPPED_BYTES
 }
 
 /// Returns whether the flow's data may wait in its socket.

@@ -13,7 +13,7 @@ pub(crate) enum FeedEntry<'a> {
     /// The following frames arrived at this time, in microseconds since 1970.
     Arrival(i64),
     Frame(Frame<'a>),
-    /// Complete lines, each of which is a frame without a defect. Only a journal has these entries.
+    /// Complete lines, each of which is a frame without a defect. No backlog has these entries.
     Lines(&'a [u8]),
     /// A position that arrived without a record.
     Position(&'a [u8]),
@@ -121,28 +121,9 @@ impl EntryQueue {
         &self.bytes[self.read..]
     }
 
-    pub(crate) fn push(&mut self, entry: &FeedEntry<'_>) {
-        if self.read > self.bytes.len() / 2 {
-            self.bytes.drain(..std::mem::take(&mut self.read));
-        }
-        entry.encode(&mut self.bytes);
-    }
-
     /// Returns the first entry and its encoded length.
     pub(crate) fn peek(&self) -> Option<(FeedEntry<'_>, usize)> {
         FeedEntry::decode(self.as_bytes())
-    }
-
-    /// Iterates over the leading entries that are frames of valid UTF-8 without a defect, with their encoded lengths.
-    pub(crate) fn texts(&self) -> impl Iterator<Item = (&str, usize)> {
-        let mut encoded = self.as_bytes();
-        std::iter::from_fn(move || {
-            let ((0, _, bytes), rest) = postcard::take_from_bytes::<(u8, u64, &[u8])>(encoded).ok()? else {
-                return None;
-            };
-            let length = std::mem::replace(&mut encoded, rest).len() - rest.len();
-            Some((std::str::from_utf8(bytes).ok()?, length))
-        })
     }
 
     /// Removes `length` bytes. An empty queue holds no memory.
@@ -164,6 +145,22 @@ impl<'a> FeedEntry<'a> {
     /// Iterates over the valid entries at the start of `encoded`, with their lengths.
     pub(crate) fn all(mut encoded: &'a [u8]) -> impl Iterator<Item = (FeedEntry<'a>, usize)> {
         std::iter::from_fn(move || FeedEntry::decode(encoded).inspect(|(_, length)| encoded = &encoded[*length..]))
+    }
+
+    /// Iterates over the leading entries that are frames of valid UTF-8 without a defect, with their encoded lengths.
+    pub(crate) fn texts(mut encoded: &'a [u8]) -> impl Iterator<Item = (&'a str, usize)> {
+        std::iter::from_fn(move || {
+            let ((0, _, bytes), rest) = postcard::take_from_bytes::<(u8, u64, &[u8])>(encoded).ok()? else {
+                return None;
+            };
+            let length = std::mem::replace(&mut encoded, rest).len() - rest.len();
+            Some((std::str::from_utf8(bytes).ok()?, length))
+        })
+    }
+
+    /// True if `encoded` starts with a frame that has no defect.
+    pub(crate) fn starts_with_frame(encoded: &[u8]) -> bool {
+        encoded.first() == Some(&0)
     }
 
     /// Passes each frame of [`FeedEntry::Lines`] to `take`, or else the entry itself.
@@ -225,6 +222,10 @@ impl<'a> FeedEntry<'a> {
 
     /// Returns the entry at the start of `encoded` and its length, or `None` if there is no valid entry.
     pub(crate) fn decode(encoded: &'a [u8]) -> Option<(FeedEntry<'a>, usize)> {
+        if let [0, 0, length @ ..0x80, rest @ ..] = encoded {
+            let bytes = rest.get(..usize::from(*length))?;
+            return Some((FeedEntry::Frame(Frame { bytes: bytes.into(), defect: None }), 3 + bytes.len()));
+        }
         let ((tag, number, bytes), rest) = postcard::take_from_bytes::<(u8, u64, &[u8])>(encoded).ok()?;
         let frame = |bytes: &'a [u8], defect| FeedEntry::Frame(Frame { bytes: bytes.into(), defect });
         let entry = match tag {
@@ -261,12 +262,12 @@ mod tests {
     #[test]
     fn a_frame_of_any_length_has_the_encoding_of_the_spool() {
         for length in [0, 127, 128, 300, 16_383, 16_384] {
-            let (text, mut queue) = ("x".repeat(length), EntryQueue::default());
-            queue.push(&FeedEntry::Frame(Frame { bytes: text.as_bytes().into(), defect: None }));
+            let (text, mut encoded) = ("x".repeat(length), Vec::new());
+            FeedEntry::Frame(Frame { bytes: text.as_bytes().into(), defect: None }).encode(&mut encoded);
             let expected = postcard::to_vec(&(0_u8, 0_u64, text.as_bytes())).unwrap();
-            assert_eq!(queue.as_bytes(), expected);
-            queue.push(&FeedEntry::Position(b"7"));
-            assert_eq!(Vec::from_iter(queue.texts()), [(&*text, expected.len())]);
+            assert_eq!(encoded, expected);
+            FeedEntry::Position(b"7").encode(&mut encoded);
+            assert_eq!(Vec::from_iter(FeedEntry::texts(&encoded)), [(&*text, expected.len())]);
         }
     }
 }

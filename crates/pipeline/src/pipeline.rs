@@ -10,6 +10,7 @@
 
 mod carry_over;
 mod driven;
+mod feed;
 pub mod memory;
 mod parts;
 mod reader;
@@ -38,14 +39,14 @@ const LEDGER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a flow with back pressure until it ends. Panics in a connector are not caught here.
 pub fn run(parts: Parts) -> impl Future<Output = Exit> + Send {
-    running::run(start::paced(parts))
+    running::run(start::start(parts, None))
 }
 
 /// Like [`run`], for a flow that has a backlog.
 pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
     if feed.is_live() && parts.spec.continuity.is_some() {
         return Box::pin(async move {
-            let exit = running::run(start::live(parts.clone(), feed)).await;
+            let exit = running::run(start::start(parts.clone(), Some(feed))).await;
             // Without a standby, the flow must reconnect at once after a failure.
             let has_standby = parts.spec.is_standby_mode();
             if matches!(exit, Exit::Stopped | Exit::Failed(_)) && (has_standby || parts.stop.get().is_some()) {
@@ -54,10 +55,7 @@ pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
             exit
         });
     }
-    if feed.is_live() {
-        return Box::pin(running::run(start::live(parts, feed)));
-    }
-    Box::pin(running::run(start::resuming(parts, feed)))
+    Box::pin(running::run(start::start(parts, Some(feed))))
 }
 
 /// Gives the ledger time to write the flow's events. A second node can take over within milliseconds, and the ledger

@@ -2,22 +2,26 @@
 
 use std::ops::Range;
 
-use tenure_codec::decoder::Frame;
+use tenure_codec::{
+    decoder::{ConnectionContext, Frame},
+    record::Position,
+};
 use tenure_document::{
     flow::{OnLeaseLoss, Spec, spec::Codec},
     moment::Moment,
 };
 use tenure_flow_rules::{
-    backlog::{BacklogAdmission, BacklogPressure, ReaderOverlap, WhenFull, has_room},
+    backlog::{BacklogAdmission, BacklogPressure, ReaderOverlap, UnconfirmedWrite, WhenFull, has_room},
     grant::{Grant, Validity},
 };
 use tracing::warn;
 
 use super::{
+    drain::{database_of, scope_of},
     flow::FlowBacklog,
     node::HeldBacklog,
     reader_document::ReaderDocument,
-    stored::{Offset, StretchKey, StretchState},
+    stored::{BatchCounts, Bookmark, Offset, ScopedPosition, StretchKey, StretchState, Submitted},
     stretch::Stretch,
 };
 use crate::entries::FeedEntry;
@@ -208,11 +212,52 @@ impl Appender {
 
     /// Adds the entries, unless the result is [`BacklogAdmission::Drop`].
     pub(crate) fn append(&mut self, new: Appending, now: Moment) -> BacklogAdmission {
+        self.add(new, now, true)
+    }
+
+    /// Adds entries that must not be dropped, because the writer may have them already.
+    pub(crate) fn keep(&mut self, new: Appending, now: Moment) {
+        self.add(new, now, false);
+    }
+
+    /// Notes the context and the position at the end of the stretch, and returns that end. If the stretch has entries,
+    /// they were submitted as the `batch` with this number and these counts.
+    pub(crate) fn mark(
+        &self,
+        (grant, spec): (&Grant, &Spec),
+        (context, position, arrived): (ConnectionContext, Option<&Position>, i64),
+        batch: Option<(u64, BatchCounts)>,
+    ) -> Option<Bookmark> {
+        let mut flow = self.backlog.flow.lock();
+        let state = flow.stretch(self.key)?.change();
+        let position =
+            ScopedPosition { scope: scope_of(grant.origin, spec), text: position.cloned().unwrap_or_default().0 };
+        let end = Bookmark { offset: state.end, arrived, context, position: Some(position) };
+        if let Some((seq, counts)) = batch {
+            let write = UnconfirmedWrite { token: grant.token, seq, database: database_of(spec).unwrap_or_default() };
+            state.submitted = Some(Submitted { write, through: end.clone(), counts });
+        } else {
+            state.head = end.clone();
+        }
+        Some(end)
+    }
+
+    /// Returns the end of the stretch.
+    pub(crate) fn end(&self) -> Option<Offset> {
+        Some(self.backlog.flow.lock().stretch(self.key)?.state.end)
+    }
+
+    /// True if entries that were dropped must be made up for before the next ones.
+    pub(crate) fn has_withheld(&self) -> bool {
+        self.withheld.is_some()
+    }
+
+    fn add(&mut self, new: Appending, now: Moment, may_drop: bool) -> BacklogAdmission {
         if new.entries.is_empty() {
             return BacklogAdmission::Keep;
         }
         let mut flow = self.backlog.flow.lock();
-        let admission = self.admission(&flow, now);
+        let admission = if may_drop { self.admission(&flow, now) } else { BacklogAdmission::Keep };
         let Some(stretch) = flow.stretch(self.key) else { return admission };
         match (stretch.state.overlap, now < self.validity.get()) {
             (ReaderOverlap::Unlikely, false) => stretch.change().overlap = possible_overlap(new.arrived),

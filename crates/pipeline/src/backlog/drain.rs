@@ -1,11 +1,11 @@
 //! The writer's end of a backlog.
 
-use std::{ops::Range, sync::atomic::Ordering, task::Context, time::Duration};
+use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
 use crc32c::crc32c;
 use futures_util::future::BoxFuture;
-use tenure_codec::{decoder::ConnectionMerge, prefetch::prefetch, record::Position};
-use tenure_connector::{gauge::Gauge, sink::Claimed};
+use tenure_codec::{decoder::ConnectionMerge, record::Position};
+use tenure_connector::{gauge::Gauge, sink::Claimed, stop::StopSignal};
 use tenure_document::{
     flow::{Spec, spec::DatabaseAddress},
     moment::Moment,
@@ -82,7 +82,14 @@ pub(super) fn scope_of(origin: u64, spec: &Spec) -> u32 {
 
 impl Drain {
     /// Becomes the backlog's writer, and determines what became of the previous writer's last batch.
-    pub(crate) fn new(backlog: HeldBacklog, grant: &Grant, spec: &Spec, claimed: &Claimed, gauge: &Gauge) -> Drain {
+    pub(crate) fn new(
+        backlog: HeldBacklog,
+        grant: &Grant,
+        spec: &Spec,
+        claimed: &Claimed,
+        gauge: &Gauge,
+        stop: &StopSignal,
+    ) -> Drain {
         let (database, scope) = (database_of(spec), scope_of(grant.origin, spec));
         let claim = FirstClaim { token: grant.token, seq: claimed.seq, database: database.unwrap_or_default() };
         let (is_fenced, is_live) = (database.is_some(), is_live(spec.document()));
@@ -99,7 +106,7 @@ impl Drain {
                 queued_for,
                 fetched: 0,
                 is_limited: false,
-                waker: None,
+                signal: stop.clone(),
             });
             holding.note_claim(grant, claim.seq, drain.backlog.node.0.world.now());
             holding.first_claim.get_or_insert_with(|| (claim, drain.scoped(claimed.position.clone())));
@@ -113,11 +120,6 @@ impl Drain {
         }
         drop(flow);
         drain
-    }
-
-    pub(crate) fn prefetch(&self) {
-        prefetch(&*self.backlog.flow);
-        self.backlog.flow.lock().stretches.last().into_iter().for_each(prefetch);
     }
 
     pub(super) fn node(&self) -> &Backlogs {
@@ -236,12 +238,10 @@ impl Drain {
         })
     }
 
-    /// Returns what follows in the current pass, or `None` if another stretch is next. Wakes the task of `cx` when a
-    /// stretch is added.
-    pub(crate) fn fetch(&self, pass: Option<&Pass>, cx: &Context<'_>) -> Option<Found> {
+    /// Returns what follows in the current pass, or `None` if another stretch is next.
+    pub(crate) fn fetch(&self, pass: Option<&Pass>) -> Option<Found> {
         let found = self.with(|flow| {
             let (oldest, writer) = (self.oldest(flow), flow.writer.as_mut()?);
-            writer.waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
             let index = oldest.filter(|_| !self.backlog.node.0.is_recovering.load(Ordering::Relaxed))?;
             let stretch = &mut flow.stretches[index];
             let Some(pass) = pass.filter(|pass| pass.key == stretch.key) else { return Some(None) };
@@ -272,6 +272,34 @@ impl Drain {
             flow.writer.as_mut()?.writing_since = Some(now);
             flow.holding.as_mut().filter(|it| pass.is_own && it.first_position.is_none())?.first_position =
                 first.cloned();
+            Some(())
+        });
+    }
+
+    /// True if the backlog has only the empty stretch of `pass`, and needs nothing from the writer or the spool.
+    pub(crate) fn is_unused(&self, pass: &Pass) -> bool {
+        let is_unused = self.with(|flow| {
+            let ([only], Some(holding)) = (&flow.stretches[..], &flow.holding) else { return None };
+            let is_settled = holding.awaited.is_none() && holding.late.is_empty() && only.spooled.is_none();
+            Some(is_settled && only.key == pass.key && only.is_open && only.is_empty())
+        });
+        is_unused == Some(true)
+    }
+
+    /// Notes the writes that have bypassed the backlog. `seq` is the last one that is committed.
+    pub(crate) fn note_direct_writes(
+        &self,
+        seq: u64,
+        first: Option<&Position>,
+        committed: Option<Moment>,
+        writing_since: Option<Moment>,
+    ) {
+        self.with(|flow| {
+            (flow.writer.as_mut()?.writing_since, flow.last_commit) = (writing_since, committed.or(flow.last_commit));
+            flow.has_failed_write &= committed.is_none();
+            let holding = flow.holding.as_mut()?;
+            holding.last_batch = Some((self.claim.token, seq));
+            holding.first_position = holding.first_position.take().or_else(|| first.cloned());
             Some(())
         });
     }

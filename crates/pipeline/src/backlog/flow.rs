@@ -1,9 +1,10 @@
 //! The backlog of one flow on one node, which consists of stretches.
 
-use std::{sync::Arc, task::Waker, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tenure_codec::record::Position;
+use tenure_connector::stop::StopSignal;
 use tenure_document::{id::FlowId, moment::Moment, token::Token};
 use tenure_flow_rules::{
     backlog::{BacklogStatus, DELAY_THRESHOLD, FirstClaim, Growth, LIMITED_FLOW_WEIGHT},
@@ -75,8 +76,8 @@ pub(super) struct WriterState {
     pub(super) fetched: u64,
     /// Whether the entries wait for `supervision.max_rate`.
     pub(super) is_limited: bool,
-    /// Wakes the writer when a stretch has been added.
-    pub(super) waker: Option<Waker>,
+    /// Wakes the writer's task when a stretch has been added.
+    pub(super) signal: StopSignal,
 }
 
 impl FlowBacklog {
@@ -126,7 +127,7 @@ impl FlowBacklog {
     }
 
     pub(super) fn wake_writer(&self) {
-        self.writer.iter().flat_map(|writer| &writer.waker).for_each(Waker::wake_by_ref);
+        self.writer.iter().for_each(|writer| writer.signal.wake());
     }
 
     pub(super) fn remove_finished(&mut self) {

@@ -38,8 +38,7 @@ pub(crate) use self::{
     drain::{Drain, Pass},
     merge::{Announcing, Takeover},
     node::HeldBacklog,
-    requested::{CopyRoom, DirectRead},
-    stored::{BatchCounts, Bookmark, Offset, StretchKey},
+    stored::{BatchCounts, Bookmark, Offset},
     stretch::{BLOCK_BYTES, Found},
 };
 pub use self::{

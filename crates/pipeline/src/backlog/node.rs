@@ -18,7 +18,7 @@ use tenure_flow_rules::{
     gap::SinkTime,
     grant::Grant,
 };
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{
     block_index::DiskBlock,
@@ -35,8 +35,6 @@ use crate::spool::{
 
 /// Adopted entries use up the room for backlogs only beyond this size, which is also the limit for all windows.
 const MAX_EXEMPT_ADOPTED_BYTES: u64 = 256 * 1024 * 1024;
-/// Maximum memory for the large copies that feeds which resume keep of their uncommitted entries.
-const MAX_COPIES_BYTES: usize = 64 * 1024 * 1024;
 
 /// The backlogs of one node. Clones share the same state.
 #[derive(Clone)]
@@ -45,10 +43,8 @@ pub struct Backlogs(pub(super) Arc<NodeState>);
 pub(super) struct NodeState {
     pub(super) world: Arc<dyn World>,
     pub(super) flows: Mutex<BTreeMap<FlowId, SharedBacklog>>,
-    /// The flows that have a [`DirectRead`](super::DirectRead).
+    /// See [`Backlogs::set_direct`].
     pub(super) direct: Mutex<BTreeSet<FlowId>>,
-    /// Has a permit for each byte that their large copies of entries may still take.
-    pub(super) copy_room: Arc<Semaphore>,
     pub(super) memory: Arc<BlockMemory>,
     pub(super) memory_limit: u64,
     /// How many more bytes the spool takes.
@@ -120,7 +116,6 @@ impl Backlogs {
             world,
             flows: Mutex::default(),
             direct: Mutex::default(),
-            copy_room: Arc::new(Semaphore::new(MAX_COPIES_BYTES)),
             memory: Arc::default(),
             memory_limit,
             spool_room: AtomicU64::new(0),

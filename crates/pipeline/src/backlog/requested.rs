@@ -3,59 +3,27 @@
 
 use tenure_codec::{decoder::ConnectionContext, record::Position};
 use tenure_document::{flow::Spec, id::FlowId};
-use tenure_flow_rules::{
-    backlog::{ReaderOverlap, UnconfirmedWrite},
-    grant::Grant,
-};
-use tokio::sync::OwnedSemaphorePermit;
+use tenure_flow_rules::backlog::ReaderOverlap;
 use tracing::info;
 
 use super::{
-    drain::{Drain, Pass, database_of, scope_of},
+    drain::{Drain, Pass},
     flow::FlowBacklog,
     node::{Backlogs, HeldBacklog},
-    stored::{BatchCounts, Bookmark, ScopedPosition, StretchKey, Submitted},
+    stored::{Bookmark, ScopedPosition},
     stretch::Stretch,
 };
 
-/// Shows that a flow has resumed from the sink's position, and passes its records straight to its writer.
-pub(crate) struct DirectRead {
-    node: Backlogs,
-    flow: FlowId,
-}
-
-/// A share of the node's memory for copies of uncommitted entries.
-#[derive(Default)]
-pub(crate) struct CopyRoom(Option<OwnedSemaphorePermit>);
-
-impl CopyRoom {
-    pub(crate) fn bytes(&self) -> usize {
-        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
-    }
-}
-
-impl DirectRead {
-    pub(crate) fn new(node: Backlogs, flow: &FlowId) -> DirectRead {
-        node.0.direct.lock().insert(flow.clone());
-        DirectRead { node, flow: flow.clone() }
+impl Backlogs {
+    /// Notes whether a flow has resumed from the sink's position, and passes its records straight to its writer.
+    pub(crate) fn set_direct(&self, flow: &FlowId, is_direct: bool) {
+        let mut direct = self.0.direct.lock();
+        _ = if is_direct { direct.insert(flow.clone()) } else { direct.remove(flow) };
     }
 
-    /// Replaces `room` with a share of this size. Returns false if the node does not have that much left.
-    pub(crate) fn grow(&self, room: &mut CopyRoom, bytes: usize) -> bool {
-        room.0 = None;
-        room.0 = u32::try_from(bytes).ok().and_then(|it| self.node.0.copy_room.clone().try_acquire_many_owned(it).ok());
-        room.0.is_some()
-    }
-
-    /// Returns the flow's backlog. Only the next pipeline holds it, because the flow may be leaving this node.
-    pub(crate) fn into_backlog(self) -> HeldBacklog {
-        HeldBacklog { node: self.node.clone(), flow: self.node.flow(&self.flow) }
-    }
-}
-
-impl Drop for DirectRead {
-    fn drop(&mut self) {
-        self.node.0.direct.lock().remove(&self.flow);
+    /// Returns a flow's backlog without holding it, because the flow may be leaving this node.
+    pub(crate) fn for_next_pipeline(&self, flow: &FlowId) -> HeldBacklog {
+        HeldBacklog { node: self.clone(), flow: self.flow(flow) }
     }
 }
 
@@ -111,27 +79,6 @@ impl FlowBacklog {
             stretch.discard(&self.id);
         }
         is_outdated
-    }
-}
-
-impl HeldBacklog {
-    /// Notes the context and the position at the current end of a stretch. If the stretch has entries, they were
-    /// submitted as the `batch` with this number and these counts.
-    pub(crate) fn mark(
-        &self,
-        (key, grant, spec): (StretchKey, &Grant, &Spec),
-        (context, position): (ConnectionContext, Option<&Position>),
-        arrived: i64,
-        batch: Option<(u64, BatchCounts)>,
-    ) {
-        let mut flow = self.flow.lock();
-        let Some(state) = flow.stretch(key).map(Stretch::change) else { return };
-        let position =
-            ScopedPosition { scope: scope_of(grant.origin, spec), text: position.cloned().unwrap_or_default().0 };
-        let through = Bookmark { offset: state.end, arrived, context, position: Some(position) };
-        let Some((seq, counts)) = batch else { return state.head = through };
-        let write = UnconfirmedWrite { token: grant.token, seq, database: database_of(spec).unwrap_or_default() };
-        state.submitted = Some(Submitted { write, through, counts });
     }
 }
 

@@ -112,9 +112,11 @@ pub struct Share {
 impl Share {
     /// Sets the number of bytes that the flow currently buffers.
     pub fn set(&mut self, bytes: usize) {
-        // With wrapping arithmetic, adding the difference is also correct when the difference is negative.
-        self.memory.0.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
-        self.held = bytes;
+        if bytes != self.held {
+            // With wrapping arithmetic, adding the difference is also correct when the difference is negative.
+            self.memory.0.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
+            self.held = bytes;
+        }
     }
 
     /// See [`BufferUse::is_file_full`].

@@ -12,7 +12,8 @@ use tenure_flow_rules::{attempts::NextRequest, backlog::is_live, grant::ClaimCon
 
 use super::{
     Parts,
-    reader::{BufferedReader, LiveFeed, PacedReader, UnclaimedReader},
+    feed::Feed,
+    reader::LiveFeed,
     repair,
     running::Pipeline,
     seek,
@@ -62,35 +63,27 @@ async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Request
     Ok(Requested { replay: context.replay, is_after_seek, needs_position })
 }
 
-/// Claims the fence, and then opens the source at the position that the claim has returned.
-pub(super) async fn paced(parts: Parts) -> Result<Pipeline<PacedReader>, Exit> {
-    let claim = claim(&parts).await?;
-    open(parts, claim, None).await
-}
-
-/// Like [`paced`], but first stores the flow's backlog, because that determines the position. If the feed has stayed
-/// connected, the flow continues that connection.
-pub(super) async fn resuming(parts: Parts, feed: LiveFeed) -> Result<Pipeline<PacedReader>, Exit> {
-    let mut reader = UnclaimedReader::new(feed, &parts);
-    let claim = reader.during(claim(&parts)).await?;
-    let Some(backlog) = reader.backlog(&parts.grant) else { return open(parts, claim, Some(reader)).await };
+/// Claims the fence while the flow's reader, if it has one, keeps reading. A feed that resumes first stores its backlog,
+/// because that determines the position. Unless it has stayed connected, it is then opened at that position.
+pub(super) async fn start(parts: Parts, home: Option<LiveFeed>) -> Result<Box<Pipeline>, Exit> {
+    let is_live = home.as_ref().is_some_and(LiveFeed::is_live);
+    let mut feed = Feed::new(home, &parts);
+    if is_live {
+        feed.backlog(&parts.grant).into_iter().for_each(|backlog| backlog.follow_document(&parts.spec));
+    }
+    let claim = feed.during(claim(&parts)).await?;
+    let Some(backlog) = feed.backlog(&parts.grant) else { return open(parts, claim, feed).await };
     backlog.follow_document(&parts.spec);
     let commits = claim.1.clone();
-    let (parts, reader, mut writer) =
-        Box::pin(async { buffered(parts, claim, reader, backlog).await?.catch_up().await }).await?;
-    match reader.into_direct(&mut writer, &parts) {
-        (reader, Some(mut paced)) => {
-            reader.attach_to(&mut paced, &writer, &parts);
-            Ok(Pipeline::new(parts, paced, writer))
-        }
-        (reader, None) => {
-            let claimed = writer.into_claim(&parts);
-            open(parts, (claimed, commits), Some(reader)).await
-        }
+    let mut pipeline = Box::pin(buffered(parts, claim, feed, backlog)).await?;
+    if is_live || Box::pin(pipeline.catch_up()).await? {
+        return Ok(pipeline);
     }
+    let (parts, feed, claimed) = pipeline.end_writer();
+    open(parts, (claimed, commits), feed).await
 }
 
-async fn open(mut parts: Parts, claim: Claim, feed: Option<UnclaimedReader>) -> Result<Pipeline<PacedReader>, Exit> {
+async fn open(mut parts: Parts, claim: Claim, mut feed: Feed) -> Result<Box<Pipeline>, Exit> {
     let (mut claimed, commits) = claim;
     let requested = after_claim(&mut parts, &mut claimed).await?;
     let request = wait_for_retry(&parts, &claimed).await?;
@@ -113,74 +106,61 @@ async fn open(mut parts: Parts, claim: Claim, feed: Option<UnclaimedReader>) -> 
         seek::store_start(&parts, &mut claimed, position).await?;
         parts.enter(PipelinePhase::Running);
     }
-    let mut reader = PacedReader::new(&parts, &started, request);
-    let mut writer = Writer::new(&parts, claimed, commits, started);
+    let mut writer = Writer::new(&parts, claimed, commits, started.clone());
     writer.carry_out(requested, &parts);
-    match source {
-        Ok(source) => {
-            feed.into_iter().for_each(|feed| feed.attach_to(&mut reader, &writer, &parts));
-            reader.read_from(source, &mut writer, &parts);
-            writer.begin_recovery(false, &parts);
-        }
-        Err(reason) => writer.ending = Some(Box::new(Exit::Failed(reason))),
+    writer.ending = source.as_ref().err().map(|reason| Box::new(Exit::Failed(reason.clone())));
+    feed.open_direct(source.ok(), (started, request), &mut writer, &parts);
+    if writer.ending.is_none() {
+        writer.begin_recovery(false, &parts);
     }
-    Ok(Pipeline::new(parts, reader, writer))
-}
-
-/// Claims the fence while the reader of a live feed keeps reading.
-pub(super) async fn live(parts: Parts, feed: LiveFeed) -> Result<Pipeline<BufferedReader>, Exit> {
-    let mut reader = UnclaimedReader::new(feed, &parts);
-    let backlog = reader.backlog(&parts.grant).expect("a live feed always has a backlog");
-    backlog.follow_document(&parts.spec);
-    let claim = reader.during(claim(&parts)).await?;
-    buffered(parts, claim, reader, backlog).await
+    Ok(Pipeline::new(parts, feed, writer))
 }
 
 async fn buffered(
     mut parts: Parts,
     (mut claimed, commits): Claim,
-    mut reader: UnclaimedReader,
+    mut feed: Feed,
     backlog: HeldBacklog,
-) -> Result<Pipeline<BufferedReader>, Exit> {
+) -> Result<Box<Pipeline>, Exit> {
     let context = parts.grant.context.clone().unwrap_or_default();
     if let Some(last_write) = context.rivals_last_write.as_ref().and_then(|time| time.get()) {
         backlog.note_rival(*last_write);
     }
-    let drain = Drain::new(backlog, &parts.grant, &parts.spec, &claimed, &parts.gauge);
+    let drain = Drain::new(backlog, &parts.grant, &parts.spec, &claimed, &parts.gauge, &parts.stop);
     // A seek commits a batch of its own, which must not be mistaken for the backlog's unconfirmed batch.
     if let Some(saved) = context.seek.as_ref().and_then(|_| drain.saved()) {
-        reader.during(parts.unless_stopped(saved)).await?;
+        feed.during(parts.unless_stopped(saved)).await?;
     }
     drain.set_other_write(context.seek.is_some().then(|| parts.world.now()));
-    let requested = reader.during(after_claim(&mut parts, &mut claimed)).await?;
+    let requested = feed.during(after_claim(&mut parts, &mut claimed)).await?;
     drain.set_other_write(None);
     parts.memory.carry_overs().check(&parts.spec, &parts.grant, &claimed);
     let started = Start { at: parts.world.now(), position: claimed.position.clone() };
-    let (reader, failure) = match reader.open(drain, &claimed, &parts).await? {
-        (_, Some(reason)) if requested.replay.is_none() => return Err(Exit::Failed(reason)),
-        opened => opened,
+    let failure = match feed.open_backlog(drain, &claimed, &parts).await? {
+        Some(reason) if requested.replay.is_none() => return Err(Exit::Failed(reason)),
+        failure => failure,
     };
     // A backlog is stored without waiting for the source, which otherwise provides the secrets.
-    let needs_secrets = failure.is_none() && !reader.has_secrets() && !parts.spec.source_secrets().is_empty();
+    let needs_secrets = failure.is_none() && !feed.has_secrets() && !parts.spec.source_secrets().is_empty();
     let secrets = if needs_secrets { read_secrets(&parts).await? } else { None };
     let mut writer = Writer::new(&parts, claimed, commits, started);
     writer.use_secrets(&secrets);
     if needs_secrets && secrets.is_none() {
         writer.lack_secrets();
     }
-    if reader.seam().is_some_and(|seam| seam.follows_break) {
+    if feed.seam().is_some_and(|seam| seam.follows_break) {
         writer.note_break();
     }
     writer.carry_out(requested, &parts);
     if failure.is_none() {
         parts.enter(PipelinePhase::Running);
     }
-    if failure.is_none() && !reader.precedes_gap() {
-        writer.begin_recovery(reader.seam().is_some_and(|seam| seam.is_continuous), &parts);
-        writer.expect_takeover(reader.takeover_evidence());
+    if failure.is_none() && !feed.precedes_gap() {
+        writer.begin_recovery(feed.seam().is_some_and(|seam| seam.is_continuous), &parts);
+        writer.expect_takeover(feed.takeover_evidence());
     }
     writer.ending = failure.map(Exit::Failed).map(Box::new);
-    Ok(Pipeline::new(parts, reader, writer))
+    Ok(Pipeline::new(parts, feed, writer))
 }
 
 /// Returns the secrets of the flow's source, or `None` if they are missing or the flow may not use them.

@@ -18,7 +18,8 @@ pub struct PlainLines<'a> {
 }
 
 impl<'a> PlainLines<'a> {
-    pub(super) fn new(input: &'a [u8], max_line: usize) -> PlainLines<'a> {
+    /// Splits `input`. A line that is longer than `max_line` ends the iteration.
+    pub fn new(input: &'a [u8], max_line: usize) -> PlainLines<'a> {
         PlainLines { block: "", rest: input, max_line }
     }
 

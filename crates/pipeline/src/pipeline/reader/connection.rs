@@ -1,7 +1,4 @@
 //! The driver of a flow's connections, which opens, reads and closes one source after another.
-//!
-//! Every reader has one, and differs in two policies. A full queue either blocks the connection, or spools its entries.
-//! The next request either waits for the commit of the previous one's records, or does not.
 
 use std::{
     sync::Arc,
@@ -23,14 +20,14 @@ use tenure_flow_rules::{attempts::Attempts, vitals::quiet_reconnect};
 
 use crate::entries::FeedEntry;
 
-pub(super) struct Connection {
+pub(in crate::pipeline) struct Connection {
     /// The current source. It is being closed unless the step is `Reading` or `Paused`.
-    pub(super) source: Option<Box<dyn Source>>,
-    pub(super) splitter: FrameSplitter,
+    pub(in crate::pipeline) source: Option<Box<dyn Source>>,
+    pub(in crate::pipeline) splitter: FrameSplitter,
     /// The position with which the source is opened.
-    pub(super) position: Option<Box<Position>>,
-    pub(super) attempts: Attempts,
-    pub(super) step: Step,
+    pub(in crate::pipeline) position: Option<Box<Position>>,
+    pub(in crate::pipeline) attempts: Attempts,
+    pub(in crate::pipeline) step: Step,
     /// See [`Document::reconnects_after`](tenure_document::flow::Document::reconnects_after).
     idle: Option<Box<IdleWatch>>,
 }
@@ -46,7 +43,7 @@ impl IdleWatch {
     }
 }
 
-pub(super) enum Step {
+pub(in crate::pipeline) enum Step {
     /// The next attempt is due when the timer fires.
     Waiting(BoxFuture<'static, ()>),
     /// The source is opening. The result is a [`Turn::Open`].
@@ -61,7 +58,7 @@ pub(super) enum Step {
 }
 
 /// What the reader must do next. Unless the source is open, the step is `Ended` until the reader chooses another.
-pub(super) enum Turn {
+pub(in crate::pipeline) enum Turn {
     Read,
     /// A pause is over.
     Resume,
@@ -73,12 +70,12 @@ pub(super) enum Turn {
 }
 
 impl Connection {
-    pub(super) fn new(spec: &Spec, position: Option<Position>, attempts: Attempts) -> Connection {
+    pub(in crate::pipeline) fn new(spec: &Spec, position: Option<Position>, attempts: Attempts) -> Connection {
         let (splitter, position, idle) = (FrameSplitter::new(spec), position.map(Box::new), IdleWatch::of(spec));
         Connection { source: None, splitter, position, attempts, step: Step::Ended, idle }
     }
 
-    pub(super) fn set_position(&mut self, position: Option<Position>) {
+    pub(in crate::pipeline) fn set_position(&mut self, position: Option<Position>) {
         match (&mut self.position, position) {
             (Some(known), Some(position)) => **known = position,
             (known, position) => *known = position.map(Box::new),
@@ -86,13 +83,13 @@ impl Connection {
     }
 
     /// Drops a source that has panicked, together with its incomplete record.
-    pub(super) fn drop_source(&mut self, spec: &Spec) {
+    pub(in crate::pipeline) fn drop_source(&mut self, spec: &Spec) {
         (self.source, self.splitter) = (None, FrameSplitter::new(spec));
     }
 
     /// Waits for the current step. No attempt begins until the previous source is closed.
     #[inline]
-    pub(super) fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Turn> {
+    pub(in crate::pipeline) fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Turn> {
         if !matches!(self.step, Step::Reading | Step::Paused(_)) {
             ready!(self.poll_close(cx));
         }
@@ -109,7 +106,7 @@ impl Connection {
     }
 
     /// Starts to open the source, once `before` has succeeded.
-    pub(super) fn connect(
+    pub(in crate::pipeline) fn connect(
         &mut self,
         (spec, opener): (&Arc<Spec>, &Arc<dyn Opener>),
         world: &dyn World,
@@ -126,7 +123,7 @@ impl Connection {
     }
 
     /// Starts to read a source that was just opened. Returns the first entry of the connection.
-    pub(super) fn open(&mut self, source: Box<dyn Source>) -> FeedEntry<'static> {
+    pub(in crate::pipeline) fn open(&mut self, source: Box<dyn Source>) -> FeedEntry<'static> {
         let charset = source.charset();
         self.splitter.reconnect(charset);
         self.splitter.convert_with(source.converter());
@@ -137,8 +134,16 @@ impl Connection {
         FeedEntry::Opened(charset)
     }
 
+    /// Returns how the source has ended.
+    pub(in crate::pipeline) fn ending(&self) -> Ending {
+        self.source.as_ref().map(|source| source.ending()).unwrap_or_default()
+    }
+
     /// Notes how the source has ended.
-    pub(super) fn note_ending(&mut self, Ending { is_complete, has_started_over, retry, etag, .. }: Ending) {
+    pub(in crate::pipeline) fn note_ending(
+        &mut self,
+        Ending { is_complete, has_started_over, retry, etag, .. }: Ending,
+    ) {
         let attempts = &mut self.attempts;
         attempts.is_complete = is_complete;
         attempts.request_mut().retry = retry.unwrap_or(attempts.request().retry);
@@ -148,39 +153,39 @@ impl Connection {
         }
     }
 
-    pub(super) fn set_idle_timeout(&mut self, spec: &Spec) {
+    pub(in crate::pipeline) fn set_idle_timeout(&mut self, spec: &Spec) {
         self.idle = IdleWatch::of(spec);
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(in crate::pipeline) fn is_open(&self) -> bool {
         self.source.is_some() && matches!(self.step, Step::Reading | Step::Paused(_))
     }
 
-    pub(super) fn may_delay_reads(&self) -> bool {
+    pub(in crate::pipeline) fn may_delay_reads(&self) -> bool {
         self.is_open() && self.source.as_ref().is_some_and(|source| source.may_delay_reads())
     }
 
-    pub(super) fn has_delayed_data(&mut self) -> bool {
+    pub(in crate::pipeline) fn has_delayed_data(&mut self) -> bool {
         self.is_open() && self.source.as_mut().is_some_and(|source| source.has_delayed_data())
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(in crate::pipeline) fn is_waiting(&self) -> bool {
         matches!(self.step, Step::Waiting(_))
     }
 
-    pub(super) fn has_ended(&self) -> bool {
+    pub(in crate::pipeline) fn has_ended(&self) -> bool {
         matches!(self.step, Step::Ended)
     }
 
     /// Closes the source gracefully, unless it is open. Is ready once there is no source any more.
-    pub(super) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(in crate::pipeline) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let is_closing = !self.is_open();
         self.source.take_if(|source| is_closing && source.poll_close(cx).is_ready());
         if self.source.is_none() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Returns the reason to reconnect if the feed has been idle for too long. `last_activity` receives the current time.
-    pub(super) fn poll_idle(
+    pub(in crate::pipeline) fn poll_idle(
         &mut self,
         cx: &mut Context<'_>,
         world: &dyn World,

@@ -1,4 +1,4 @@
-//! Where a live reader puts its entries.
+//! Where a reader puts its entries.
 
 use tenure_document::moment::Moment;
 use tenure_flow_rules::backlog::BacklogAdmission;
@@ -8,13 +8,15 @@ use crate::backlog::{Appender, Appending};
 
 /// The methods are those of [`Appender`]. A window takes all entries, and has no writer.
 pub(super) enum Destination {
-    Backlog(Appender),
+    /// The flow has no backlog, or resumes and does not need it.
+    Absent,
+    Backlog(Box<Appender>),
     /// The reader is a warm reader.
-    Window(PooledWindow),
+    Window(Box<PooledWindow>),
 }
 
 impl Destination {
-    fn backlog(&self) -> Option<&Appender> {
+    pub(super) fn backlog(&self) -> Option<&Appender> {
         if let Destination::Backlog(appender) = self { Some(appender) } else { None }
     }
 
@@ -24,6 +26,7 @@ impl Destination {
 
     pub(super) fn connected(&self, started: i64) {
         match self {
+            Destination::Absent => (),
             Destination::Backlog(appender) => appender.connected(started),
             Destination::Window(window) => window.change(|window| window.connected(started)),
         }
@@ -31,6 +34,7 @@ impl Destination {
 
     pub(super) fn disconnected(&self, detail: &str) {
         match self {
+            Destination::Absent => (),
             Destination::Backlog(appender) => appender.disconnected(),
             Destination::Window(window) => window.change(|window| window.disconnected(detail)),
         }
@@ -38,6 +42,7 @@ impl Destination {
 
     pub(super) fn append(&mut self, new: Appending, now: Moment) -> BacklogAdmission {
         match self {
+            Destination::Absent => BacklogAdmission::Drop,
             Destination::Backlog(appender) => appender.append(new, now),
             Destination::Window(window) => {
                 window.append(new, now);
@@ -48,10 +53,6 @@ impl Destination {
 
     pub(super) fn is_delayed(&self, now: Moment) -> bool {
         self.backlog().is_none_or(|appender| appender.is_delayed(now))
-    }
-
-    pub(super) fn is_replaced(&self) -> bool {
-        self.backlog().is_some_and(Appender::is_replaced)
     }
 
     pub(super) fn must_pause(&self, now: Moment) -> bool {

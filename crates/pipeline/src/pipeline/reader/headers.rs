@@ -5,12 +5,13 @@ use tenure_document::flow::{Spec, spec::Codec};
 
 use crate::{backlog::Appending, entries::FeedEntry};
 
-/// Recognises the headers of a CSV feed. It is empty for any other codec.
-pub(super) struct HeaderMarker(Option<Box<FrameDecoder>>);
+/// Recognises the headers of a CSV feed. It is empty for any other codec, and without a backlog.
+pub(in crate::pipeline) struct HeaderMarker(Option<Box<FrameDecoder>>);
 
 impl HeaderMarker {
-    pub(super) fn new(spec: &Spec) -> HeaderMarker {
-        HeaderMarker(matches!(spec.codec, Codec::Csv(_)).then(|| Box::new(FrameDecoder::new(spec, None))))
+    pub(super) fn new(spec: &Spec, has_backlog: bool) -> HeaderMarker {
+        let is_needed = has_backlog && matches!(spec.codec, Codec::Csv(_));
+        HeaderMarker(is_needed.then(|| Box::new(FrameDecoder::new(spec, None))))
     }
 
     /// Continues a connection whose start another reader has read.

@@ -1,127 +1,72 @@
-//! Reads a [`MessageSource`], and acknowledges its messages once they are committed.
-//!
-//! Messages are decoded, written and acknowledged in order, so three counts describe the state of all of them.
+//! Reads a broker that keeps no messages for the flow, such as MQTT with QoS 0.
 
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use tenure_codec::record::Position;
-use tenure_connector::source::{MessageContent, MessageSource, Source};
+use tenure_codec::decoder::FrameSplitter;
+use tenure_connector::source::{Chunk, End, MessageContent, SourceMessage};
 use tenure_document::flow::Reason;
-use tenure_flow_rules::broker::BrokerLoss;
 
-use super::inlet::Inlet;
-use crate::{entries::EntryQueue, pipeline::Parts};
+use super::{Reader, connection::Connection};
+use crate::{
+    backlog::{Appending, BLOCK_BYTES},
+    entries::{BrokerEntry, FeedEntry, StoredMetadata, split},
+};
 
 /// Maximum number of messages that a pipeline reads in one step. Filtered messages do not fill the next batch, so
 /// without this limit they could keep the pipeline from yielding.
-pub(super) const MAX_MESSAGES_PER_STEP: usize = 256;
+pub(in crate::pipeline) const MAX_MESSAGES_PER_STEP: usize = 256;
 
-/// The progress of a source's messages. `acknowledged <= submitted <= read` always holds.
-#[derive(Default)]
-pub(super) struct MessageProgress {
-    /// The number of messages that the source has delivered. The last one may be only partly decoded.
-    read: u64,
-    /// The number of messages whose records are all committed or in the write in flight.
-    submitted: u64,
-    acknowledged: u64,
-    /// The latest position that the source has reported, if it keeps its own.
-    position: Option<Position>,
-    /// The losses that are not committed yet, each with the number of messages that were read before it.
-    losses: Vec<(u64, BrokerLoss)>,
-    /// Whether the source has reported that its feed has ended.
-    has_ended: bool,
-    /// Whether the upstream waits for acknowledgements.
-    acknowledges: bool,
+/// Returns how the message's bytes end, or `None` if they have no records.
+pub(in crate::pipeline) fn end_of_records(message: &SourceMessage<'_>, splitter: &FrameSplitter) -> Option<End> {
+    match message.content {
+        MessageContent::Records => Some(End::Record),
+        MessageContent::Blank if splitter.converts(message.bytes) => Some(End::Record),
+        MessageContent::Oversized(length) => Some(End::Oversized(length)),
+        MessageContent::Unwanted | MessageContent::Blank | MessageContent::Tombstone | MessageContent::Loss(_) => None,
+    }
 }
 
-impl MessageProgress {
-    /// Returns `None` for a source of bytes.
-    pub(super) fn of(source: &mut dyn Source, stored: Option<&Position>, parts: &Parts) -> Option<Box<Self>> {
-        let position = source.messages()?.position().map(|_| stored.cloned().unwrap_or_default());
-        let acknowledges = parts.spec.source.capabilities().acknowledges;
-        Some(Box::new(MessageProgress { position, acknowledges, ..MessageProgress::default() }))
-    }
+fn push(new: &mut Appending, entry: &BrokerEntry, arrived: i64) {
+    let encoded = postcard::to_vec(entry).expect("the entry contains only strings and bytes");
+    new.push(&FeedEntry::Broker(&encoded), arrived);
+}
 
-    /// True if the source has reported lost messages, and that report is not committed yet.
-    pub(super) fn has_losses(&self) -> bool {
-        !self.losses.is_empty()
-    }
-
-    /// Removes and returns the losses of the write that has just been committed.
-    pub(super) fn take_committed_losses(&mut self) -> Vec<BrokerLoss> {
-        self.losses.extract_if(.., |(before, _)| *before < self.submitted).map(|(_, loss)| loss).collect()
-    }
-
-    /// Reads messages until the next batch is full. Is ready if anything was read, or if the source has ended.
-    pub(super) fn poll_read(
-        &mut self,
-        cx: &mut Context<'_>,
-        source: &mut dyn MessageSource,
-        inlet: &mut Inlet<'_>,
-    ) -> Poll<Result<(), Reason>> {
-        let (read_before, rows_before) = (self.read, inlet.writer.next_batch().rows);
-        let mut result = if inlet.has_room() { Ok(()) } else { source.keep_alive(cx) };
+impl Reader {
+    /// Adds the source's next messages to `new`, after any change of the source's position.
+    pub(super) fn poll_messages(&mut self, cx: &mut Context<'_>, new: &mut Appending) -> Poll<Result<(), Reason>> {
+        let Connection { source, splitter, position, .. } = &mut self.connection;
+        let Some(source) = source.as_mut().and_then(|source| source.messages()) else { return Poll::Pending };
+        let (arrived, bytes_before) = (self.world.unix_micros().max(1), self.bytes);
+        if let Some(current) = source.position().filter(|current| position.as_deref() != Some(current)) {
+            push(new, &BrokerEntry::Position(position.insert(Box::new(current)).0.as_str().into()), arrived);
+        }
         for _ in 0..MAX_MESSAGES_PER_STEP {
-            if result.is_err() || !inlet.has_room() {
+            let message = match ready!(source.poll_message(cx)) {
+                Ok(message) => message,
+                Err(reason) => {
+                    return Poll::Ready(Err(self.secrets.iter().fold(reason, |it, all| all.redact_reason(it))));
+                }
+            };
+            (self.bytes, self.arrived) = (self.bytes + message.bytes.len() as u64, arrived);
+            if let Some(end) = end_of_records(&message, splitter) {
+                let metadata = message.metadata.map(StoredMetadata::of).unwrap_or_default();
+                let mut first = true;
+                split(splitter, Chunk { bytes: message.bytes, end }, |entry| {
+                    let kind = if std::mem::take(&mut first) { BrokerEntry::Message } else { BrokerEntry::Continued };
+                    push(new, &kind(metadata.clone()), arrived);
+                    new.push(&entry, arrived);
+                });
+            } else if let MessageContent::Loss(loss) = message.content {
+                push(new, &BrokerEntry::Lost(loss.detail.clone()), arrived);
+            } else {
+                self.report.get_or_insert_default().filtered += 1;
+            }
+            // The broker would not send the message again, so there is no reason to wait for its commit.
+            source.acknowledge(1);
+            if self.bytes - bytes_before >= BLOCK_BYTES as u64 {
                 break;
             }
-            let Poll::Ready(message) = source.poll_message(cx) else { break };
-            if let Ok(MessageContent::Loss(loss)) = message.as_ref().map(|message| message.content) {
-                self.losses.push((self.read, loss.clone()));
-            }
-            // A source's position cannot point into a message, so such a source's messages are not split.
-            result = message.map(|message| inlet.take_message(message, self.position.is_none()));
-            self.read += u64::from(result.is_ok());
-            // An upstream that waits for acknowledgements does not resume from the position. A loss is reported only
-            // after its entire batch, so no earlier checkpoint may pass it.
-            if self.position.is_some() && result.is_ok() && !self.acknowledges && !self.has_losses() {
-                inlet.writer.set_end_position(|| source.position());
-            }
         }
-        if let Some(unread) = source.lag() {
-            inlet.parts.gauge.set_lag(unread.saturating_add(self.read - self.acknowledged));
-        }
-        let mut has_progressed = self.read > read_before;
-        if let (Some(known), Some(position)) = (&mut self.position, source.position())
-            && *known != position
-        {
-            known.clone_from(&position);
-            let has_rows = inlet.writer.next_batch().rows > rows_before;
-            inlet.writer.set_position(position, has_rows, inlet.parts);
-            has_progressed = true;
-        }
-        if let Err(reason) = result {
-            self.has_ended = true;
-            return Poll::Ready(Err(reason.map_detail(|detail| inlet.writer.without_secrets(detail))));
-        }
-        if has_progressed { Poll::Ready(Ok(())) } else { Poll::Pending }
-    }
-
-    /// Notes that the messages which are completely decoded have no records outside the write in flight.
-    pub(super) fn note_submitted(&mut self, ahead: &EntryQueue) {
-        self.submitted = self.read - u64::from(!ahead.is_empty());
-    }
-
-    /// Acknowledges the submitted messages. Call this only while no write is in flight.
-    pub(super) fn acknowledge(&mut self, source: &mut dyn MessageSource) {
-        if let count @ 1.. = self.submitted - self.acknowledged {
-            self.acknowledged += count;
-            source.acknowledge(count);
-        }
-    }
-
-    /// Makes sure that the messages which have not been passed to the sink are never acknowledged.
-    pub(super) fn forget_unsubmitted(&mut self) {
-        self.read = self.submitted;
-    }
-
-    /// Keeps a closing source alive until all its messages are acknowledged.
-    pub(super) fn poll_acknowledged(&mut self, cx: &mut Context<'_>, source: &mut dyn MessageSource) -> Poll<()> {
-        if self.acknowledged >= self.read {
-            return Poll::Ready(());
-        }
-        // The pipeline is already ending for another reason, which is the one to report.
-        self.has_ended = self.has_ended || source.keep_alive(cx).is_err();
-        Poll::Pending
+        Poll::Ready(Ok(()))
     }
 }

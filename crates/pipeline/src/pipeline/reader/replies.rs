@@ -1,58 +1,32 @@
-//! Releases a source's [`HeldReplies`] once the records of their messages are committed.
+//! Releases a source's [`HeldReplies`](tenure_connector::source::HeldReplies) once their messages are committed.
 
-use tenure_connector::source::HeldReplies;
+use std::{collections::VecDeque, ops::Range};
 
-use crate::pipeline::writer::Writer;
+use super::{Reader, connection::Connection};
 
-/// Counts replies by the progress of their messages. `released <= submitted <= decoded <= queued` always holds.
+/// The held replies of the current connection.
 #[derive(Default)]
-pub(super) struct ReplyProgress {
-    /// The messages that are decoded once another `queued_bytes` have left the reader's queue.
-    queued: u64,
-    queued_bytes: usize,
-    decoded: u64,
-    /// The messages whose records are all committed or in the write in flight.
-    submitted: u64,
-    released: u64,
-    /// Whether a write that has not ended yet may release further replies.
-    pub(super) awaits_commit: bool,
+pub(super) struct HeldMarks {
+    /// Offsets in the flow's log, each with the total number of replies to the messages before it.
+    waiting: VecDeque<(u64, u64)>,
+    /// The total of the latest mark.
+    total: u64,
 }
 
-impl ReplyProgress {
-    /// Notes that the messages of `total` replies are decoded, or are among the `queued_bytes` of the reader's queue.
-    pub(super) fn note_read(&mut self, total: u64, queued_bytes: usize) {
-        if self.queued_bytes == 0 {
-            (self.queued, self.queued_bytes) = (total, queued_bytes);
-            self.note_dequeued(0);
+impl Reader {
+    /// Releases the replies to the messages before the `uncommitted` entries, and returns true if others remain.
+    pub(in crate::pipeline) fn release_replies(&mut self, uncommitted: Option<Range<u64>>) -> bool {
+        let Connection { source: Some(source), splitter, .. } = &mut self.connection else { return false };
+        let Some((replies, uncommitted)) = source.held_replies().zip(uncommitted) else { return false };
+        let marks = self.replies.get_or_insert_default();
+        if replies.total() > marks.total && splitter.unfinished() == 0 {
+            marks.total = replies.total();
+            marks.waiting.push_back((uncommitted.end, marks.total));
         }
-    }
-
-    /// Notes that this many bytes of the reader's queue have been decoded.
-    pub(super) fn note_dequeued(&mut self, bytes: usize) {
-        self.queued_bytes = self.queued_bytes.saturating_sub(bytes);
-        if self.queued_bytes == 0 {
-            self.decoded = self.queued;
+        let committed = marks.waiting.partition_point(|(offset, _)| *offset <= uncommitted.start);
+        if let Some((_, total)) = marks.waiting.drain(..committed).next_back() {
+            replies.release(total);
         }
-    }
-
-    /// Notes that the decoded messages have no records outside the write in flight.
-    pub(super) fn note_submitted(&mut self) {
-        self.submitted = self.decoded;
-    }
-
-    /// Releases the replies to the committed messages. A write that does not commit counts as discarded.
-    pub(super) fn release(&mut self, replies: &mut dyn HeldReplies, writer: &Writer) {
-        if writer.has_discarded() {
-            self.awaits_commit = false;
-            return;
-        }
-        if writer.has_submitted_all() {
-            self.note_submitted();
-        }
-        if !writer.is_writing() && self.submitted > self.released {
-            self.released = self.submitted;
-            replies.release(self.released);
-        }
-        self.awaits_commit = !writer.is_idle() && self.released < replies.total();
+        !marks.waiting.is_empty()
     }
 }

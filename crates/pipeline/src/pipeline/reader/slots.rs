@@ -28,9 +28,8 @@ use tenure_flow_rules::{
 };
 
 use super::{
-    connection::Connection,
+    Reader, WarmUp,
     events::{EventSender, ReaderHook, SharedHook},
-    live::{Consumer, LiveReader, WarmUp},
     window::Window,
     window_pool::{MAX_WARM_MEMORY_BYTES, PooledWindow, WarmTotals, WindowPool},
 };
@@ -61,7 +60,7 @@ type SharedSlot = Arc<Mutex<ReaderSlot>>;
 
 #[derive(Default)]
 struct ReaderSlot {
-    reader: Option<Box<LiveReader>>,
+    reader: Option<Box<Reader>>,
     /// Wakes the task that polls `reader`.
     waker: Option<Waker>,
     /// The latest pipeline that has taken or created the reader.
@@ -72,13 +71,15 @@ struct ReaderSlot {
 
 /// A pipeline's access to its flow's backlog and reader.
 pub struct LiveFeed {
-    pub(super) backlogs: Backlogs,
+    backlogs: Backlogs,
     /// Absent while a feed that resumes has no use for its backlog.
-    pub(super) backlog: Option<HeldBacklog>,
+    backlog: Option<HeldBacklog>,
     /// Absent if the flow only has a backlog from before an edit.
     slot: Option<SharedSlot>,
     is_live: bool,
     hook: SharedHook,
+    flow: FlowId,
+    user: Token,
 }
 
 impl LiveFeeds {
@@ -104,7 +105,8 @@ impl LiveFeeds {
         let (backlogs, is_live) = (self.backlogs.clone(), is_live(spec));
         let backlog = (is_live || backlogs.waiting(&grant.flow).is_some()).then(|| backlogs.hold(grant));
         let is_needed = slot.is_some() || backlog.is_some();
-        is_needed.then(|| LiveFeed { backlogs, backlog, slot, is_live, hook: Arc::clone(&self.hook) })
+        let (hook, flow) = (Arc::clone(&self.hook), grant.flow.clone());
+        is_needed.then(|| LiveFeed { backlogs, backlog, slot, is_live, hook, flow, user: grant.token })
     }
 
     /// Closes a flow's reader: at once if the flow has no pipeline, and otherwise when that pipeline stops.
@@ -130,7 +132,7 @@ impl LiveFeeds {
         let window = inherited.unwrap_or_else(|| {
             self.windows.add(flow, Window::new(&request.spec, request.validity.clone(), sender.clone(), world.now()))
         });
-        let slot = new_slot(Box::new(LiveReader::warm(request, window, sender, opener, world)));
+        let slot = new_slot(Box::new(Reader::warm(request, window, sender, opener, world)));
         self.warm.lock().insert(flow.clone(), WarmSlot { reader, slot });
         self.windows.start_timer(world);
     }
@@ -171,21 +173,21 @@ impl LiveFeeds {
         self.windows.totals()
     }
 
-    fn take_warm_reader(&self, flow: &FlowId) -> Option<Box<LiveReader>> {
+    fn take_warm_reader(&self, flow: &FlowId) -> Option<Box<Reader>> {
         let warm = self.warm.lock().remove(flow)?;
         warm.slot.lock().take()
     }
 }
 
 /// Returns a slot with a reader that no pipeline has used yet.
-fn new_slot(reader: Box<LiveReader>) -> SharedSlot {
+fn new_slot(reader: Box<Reader>) -> SharedSlot {
     let shared = SharedSlot::default();
     park(&shared, shared.lock(), reader);
     shared
 }
 
 /// Puts a reader into its locked slot, and polls it there until it is taken or its strict flow's session has expired.
-fn park(shared: &SharedSlot, mut slot: MutexGuard<'_, ReaderSlot>, reader: Box<LiveReader>) {
+fn park(shared: &SharedSlot, mut slot: MutexGuard<'_, ReaderSlot>, reader: Box<Reader>) {
     let (world, until) = (Arc::clone(&reader.world), reader.is_strict.then(|| reader.validity.clone()));
     let (shared, user) = (Arc::clone(shared), slot.user);
     slot.reader = Some(reader);
@@ -199,13 +201,13 @@ fn park(shared: &SharedSlot, mut slot: MutexGuard<'_, ReaderSlot>, reader: Box<L
     }));
 }
 
-fn retire(mut reader: Box<LiveReader>, is_only_reader: bool) {
+fn retire(mut reader: Box<Reader>, is_only_reader: bool) {
     reader.close();
     reader.appender.close(is_only_reader);
 }
 
 impl ReaderSlot {
-    fn take(&mut self) -> Option<Box<LiveReader>> {
+    fn take(&mut self) -> Option<Box<Reader>> {
         self.waker.take().into_iter().for_each(Waker::wake);
         self.reader.take()
     }
@@ -225,78 +227,64 @@ impl ReaderSlot {
     }
 }
 
-/// A reader that a pipeline has taken from its slot. Dropping it returns the reader.
-pub(super) struct TakenReader {
-    /// `None` if the feed resumes, and has no connection that continues its backlog.
-    pub(super) reader: Option<Box<LiveReader>>,
-    slot: SharedSlot,
-    user: Token,
-    /// Remains true if the source panics, so that it is not polled again.
-    is_polling: bool,
-}
-
 impl LiveFeed {
     pub(in crate::pipeline) fn is_live(&self) -> bool {
         self.is_live
     }
 
-    pub(super) fn has_slot(&self) -> bool {
+    /// Returns the flow's backlog, unless the feed resumes and does not use it. A leftover may have just arrived.
+    pub(in crate::pipeline) fn backlog(&self, has_reader: bool, grant: &Grant) -> Option<HeldBacklog> {
+        let is_used = || has_reader || self.backlogs.waiting(&self.flow).is_some();
+        self.backlog.clone().or_else(|| is_used().then(|| self.backlogs.hold(grant)))
+    }
+
+    /// Notes that a feed that resumes is read directly from now on. Returns false if it cannot return to its backlog.
+    pub(in crate::pipeline) fn begin_direct(&mut self) -> bool {
+        self.backlog = None;
+        self.slot.iter().for_each(|_| self.backlogs.set_direct(&self.flow, true));
         self.slot.is_some()
     }
 
-    pub(super) fn take_reader(&self, parts: &Parts) -> TakenReader {
-        let (slot, user) = (self.slot.clone().unwrap_or_default(), parts.grant.token);
-        let mut state = slot.lock();
-        let reader = (state.closed.is_none() && state.user <= Some(user)).then(|| {
-            state.user = Some(user);
-            let new = |backlog| Box::new(LiveReader::new(backlog, parts, CLAIM_GRACE_PERIOD));
-            let mut reader = state.take().or_else(|| self.backlog.clone().filter(|_| self.is_live).map(new))?;
-            let id = parts.grant.context.as_ref().and_then(|context| context.reader);
-            let sender = |reader| EventSender { hook: Arc::clone(&self.hook), flow: parts.grant.flow.clone(), reader };
-            reader.resume(&parts.spec, id.map(sender));
-            Some(reader)
-        });
-        drop(state);
-        TakenReader { reader: reader.flatten(), slot, user, is_polling: false }
+    /// Returns the backlog for the entries that such a feed has not committed.
+    pub(in crate::pipeline) fn end_direct(&self) -> HeldBacklog {
+        self.backlogs.set_direct(&self.flow, false);
+        self.backlogs.for_next_pipeline(&self.flow)
     }
-}
 
-impl TakenReader {
-    /// See [`LiveReader::poll`].
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, consumer: Option<Consumer<'_>>) -> Poll<()> {
-        let Some(reader) = &mut self.reader else { return Poll::Pending };
-        self.is_polling = true;
-        let polled = reader.poll(cx, consumer);
-        self.is_polling = false;
-        polled
+    /// Takes the flow's reader from its slot. Returns `None` if the feed resumes, and has not stayed connected.
+    pub(in crate::pipeline) fn take_reader(&self, parts: &Parts) -> Option<Box<Reader>> {
+        let mut slot = self.slot.as_ref()?.lock();
+        if slot.closed.is_some() || slot.user > Some(self.user) {
+            return None;
+        }
+        slot.user = Some(self.user);
+        let new = |backlog| Box::new(Reader::new(backlog, parts, CLAIM_GRACE_PERIOD));
+        let mut reader = slot.take().or_else(|| self.backlog.clone().filter(|_| self.is_live).map(new))?;
+        let id = parts.grant.context.as_ref().and_then(|context| context.reader);
+        let sender = |reader| EventSender { hook: Arc::clone(&self.hook), flow: self.flow.clone(), reader };
+        reader.resume(&parts.spec, id.map(sender));
+        Some(reader)
     }
 
     /// Returns `None` while the node wants to keep the reader, and then whether it was certainly the only one.
-    pub(super) fn closed(&self) -> Option<bool> {
-        self.slot.lock().closed
+    pub(in crate::pipeline) fn closed(&self) -> Option<bool> {
+        self.slot.as_ref()?.lock().closed
     }
 
-    /// Closes the reader of a feed that resumes, and returns its connection as it was.
-    pub(super) fn take_connection(&mut self) -> Option<Connection> {
-        let reader = self.reader.take()?;
-        reader.appender.close(true);
-        Some(reader.connection)
-    }
-
-    /// Returns the reader to its slot, or closes it if it must not continue.
-    pub(super) fn put_back(&mut self) {
-        let Some(mut reader) = self.reader.take() else { return };
-        let is_broken = self.is_polling && !reader.survive_panic();
-        let slot = self.slot.lock();
+    /// Returns a reader with a backlog to its slot, or closes the reader if it must not continue.
+    pub(in crate::pipeline) fn put_back(&self, mut reader: Box<Reader>, has_panicked: bool) {
+        let Some(shared) = self.slot.as_ref().filter(|_| reader.appender().is_some()) else { return };
+        let is_broken = has_panicked && !reader.survive_panic();
+        let slot = shared.lock();
         if slot.closed.is_some() || slot.user != Some(self.user) || is_broken || !reader.may_read() {
             return retire(reader, slot.closed.unwrap_or(false));
         }
-        park(&self.slot, slot, reader);
+        park(shared, slot, reader);
     }
 }
 
-impl Drop for TakenReader {
+impl Drop for LiveFeed {
     fn drop(&mut self) {
-        self.put_back();
+        self.backlogs.set_direct(&self.flow, false);
     }
 }

@@ -75,7 +75,7 @@ impl Writer {
             }
             return false;
         }
-        if self.lingers(cx, reader, parts) || self.is_writing() || reader.is_catching_up {
+        if self.lingers(cx, reader, parts) || self.is_writing() {
             return false;
         }
         // Delay a batch that has a new position but no rows, so that filtered records do not each cost a commit. A

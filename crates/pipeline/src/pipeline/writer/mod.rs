@@ -65,8 +65,6 @@ pub(super) struct ReaderState {
     pub(super) awaits_commit: bool,
     /// Whether the source has reported lost messages, and that report is not committed yet.
     pub(super) has_losses: bool,
-    /// Whether data from a pause in reading may still be in the socket. That data belongs in the next batch.
-    pub(super) is_catching_up: bool,
 }
 
 /// The time and position at which a source was opened.
@@ -138,7 +136,7 @@ pub(super) struct Writer {
     /// Present if the sink can lose commits.
     commits: Option<RunningCommits>,
     /// When the most recent write started.
-    since: Moment,
+    pub(super) since: Moment,
     schedule: Schedule,
     pub(super) started_at: Moment,
     /// The position at which the source was opened. A second box keeps the field small.

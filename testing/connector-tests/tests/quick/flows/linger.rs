@@ -112,37 +112,6 @@ fn linger_does_not_extend_the_interval_that_the_sink_asks_for() {
 }
 
 #[test]
-fn reading_pauses_during_a_small_write_without_delaying_the_next_write() {
-    let mut stage = started(tcp(), Value::Null);
-    stage.script.allow_pauses();
-    stage.sink.hold(true);
-    send(&mut stage, [1, 2]);
-    send(&mut stage, [3]);
-    send(&mut stage, [4]);
-    assert_eq!(after(&mut stage, 199), ["write 1: 1 2 -> -"]);
-    assert_eq!(stage.script.unread(), 2);
-    stage.sink.reply();
-    assert_eq!(after(&mut stage, 0), ["write 2: 3 4 -> -"]);
-
-    stage.script.sends(&" ".repeat(40_000));
-    send(&mut stage, [5, 6]);
-    after(&mut stage, 199);
-    assert_eq!(stage.script.unread(), 2);
-    after(&mut stage, 1);
-    assert_eq!(stage.script.unread(), 0, "reading continues during a slow write");
-
-    stage.sink.reply();
-    assert_eq!(after(&mut stage, 0), ["write 3: 5 6 -> -"]);
-    send(&mut stage, 7..7 + BATCH_RECORDS);
-    assert_eq!(stage.script.unread(), 0, "reading continues if the previous batch took many bytes");
-
-    stage.sink.reply();
-    assert_eq!(after(&mut stage, 0), [format!("write 4: {BATCH_RECORDS} rows -> -")]);
-    send(&mut stage, [0]);
-    assert_eq!(stage.script.unread(), 0, "reading continues after a full batch");
-}
-
-#[test]
 fn rows_are_written_at_once_if_linger_is_zero() {
     let mut stage = started(tcp(), json!("0s"));
     send(&mut stage, [1]);

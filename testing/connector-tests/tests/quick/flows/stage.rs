@@ -84,7 +84,6 @@ struct ScriptState {
     open: bool,
     /// Whether the upstream sends pings among its data and waits for replies.
     expects_replies: bool,
-    may_delay_reads: bool,
     /// Whether the pipeline closed the source gracefully, through `poll_close`.
     closed: bool,
 }
@@ -104,10 +103,6 @@ impl Script {
 
     pub(crate) fn expects_replies(&self) {
         self.0.lock().unwrap().expects_replies = true;
-    }
-
-    pub(crate) fn allow_pauses(&self) {
-        self.0.lock().unwrap().may_delay_reads = true;
     }
 
     pub(crate) fn was_closed(&self) -> bool {
@@ -152,10 +147,6 @@ impl Source for ScriptedSource {
 
     fn needs_polling(&self) -> bool {
         self.0.0.lock().unwrap().expects_replies
-    }
-
-    fn may_delay_reads(&self) -> bool {
-        self.0.0.lock().unwrap().may_delay_reads
     }
 }
 

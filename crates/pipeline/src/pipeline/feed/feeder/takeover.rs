@@ -7,17 +7,17 @@ use crate::pipeline::{Parts, writer::Writer};
 
 impl Feeder {
     /// True while the gap ledger waits for the result of a takeover.
-    pub(in crate::pipeline::reader) fn is_comparing(&self) -> bool {
+    pub(in crate::pipeline::feed) fn is_comparing(&self) -> bool {
         self.takeover.is_some()
     }
 
     /// Returns what is known about the takeover of the flow's current reader, before any of its entries is decoded.
-    pub(in crate::pipeline::reader) fn takeover_evidence(&self) -> Option<TakeoverEvidence> {
+    pub(in crate::pipeline::feed) fn takeover_evidence(&self) -> Option<TakeoverEvidence> {
         self.takeover.as_ref().map(|takeover| TakeoverEvidence { token: takeover.key.reader, is_covered: false })
     }
 
     /// Notes that the reader has no connection any more, so that its takeover covers no gap.
-    pub(in crate::pipeline::reader) fn abandon_takeover(&mut self) {
+    pub(in crate::pipeline::feed) fn abandon_takeover(&mut self) {
         if let Some(takeover) = &mut self.takeover {
             takeover.is_unbroken = false;
             self.drain.set_takeover(Some(**takeover));

@@ -79,17 +79,17 @@ impl Search {
 }
 
 impl Feeder {
-    pub(in crate::pipeline::reader) fn is_searching(&self) -> bool {
+    pub(in crate::pipeline::feed) fn is_searching(&self) -> bool {
         self.search.is_some()
     }
 
     /// True if the search may have records that count as repeats only once the last stored record has arrived.
-    pub(in crate::pipeline::reader) fn needs_position(&self) -> bool {
+    pub(in crate::pipeline::feed) fn needs_position(&self) -> bool {
         self.search.as_ref().is_some_and(|search| search.result.found.has_lower || !self.is_at_end)
     }
 
     /// True if the search has examined all entries, and has waited long enough for more. The caller must then end it.
-    pub(in crate::pipeline::reader) fn has_search_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(in crate::pipeline::feed) fn has_search_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(search) = self.search.as_mut().filter(|_| self.is_at_end) else { return false };
         while search.timer.as_mut().poll(cx).is_ready() {
             let now = search.world.now();
@@ -123,7 +123,7 @@ impl Feeder {
     }
 
     /// Keeps the result of the search, and returns to the entry at which it began.
-    pub(in crate::pipeline::reader) fn end_search(&mut self) {
+    pub(in crate::pipeline::feed) fn end_search(&mut self) {
         let Some((search, pass)) = self.search.take().zip(self.pass.as_mut()) else { return };
         let Search { start, mut result, .. } = *search;
         result.end = std::mem::replace(&mut pass.at.offset, start);

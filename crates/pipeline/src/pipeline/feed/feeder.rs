@@ -10,11 +10,15 @@ use tenure_codec::{
     decoder::{Decoded, FrameEvidence, ReplayProof},
     record::Position,
 };
-use tenure_flow_rules::gap::{BacklogEvent, LateRecords};
+use tenure_document::moment::Moment;
+use tenure_flow_rules::{
+    backlog::may_bypass_backlog,
+    gap::{BacklogEvent, LateRecords},
+};
 
 use self::search::{Search, SearchResult};
 use crate::{
-    backlog::{BatchCounts, Drain, Found, Offset, Pass, Takeover},
+    backlog::{BatchCounts, Bookmark, Drain, Found, Offset, Pass, Takeover},
     entries::{EntryQueue, FeedEntry},
     pipeline::{Parts, writer::Writer},
 };
@@ -45,10 +49,33 @@ pub(super) struct Feeder {
     /// Whether a late pass has just delivered the record at the sink's position. The rest of its stretch is not late, and
     /// must move that position. Otherwise, a later holder would not know that those records are stored.
     has_caught_up: bool,
+    /// See [`may_bypass_backlog`].
+    pub(super) may_bypass: bool,
+    pub(super) feeding: Feeding,
+    /// See [`Drain::is_crowded`].
+    pub(super) is_crowded: bool,
+    /// Whether a replay's write is recorded in the backlog.
+    waits_for_other_write: bool,
+    /// Whether the backlog knows that its entries wait for `supervision.max_rate`.
+    is_limited: bool,
+    /// Whether the previous holder's backlog may still be expected.
+    awaits_leftover: bool,
+}
+
+/// Whether the writer gets further entries.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Feeding {
+    Yes,
+    /// The flow is stopping, and stores as much of its backlog as it can until this time.
+    Until(Moment),
+    /// The remaining entries are left to the next writer.
+    Stopped,
+    /// So are the entries of the writer's next batch.
+    Abandoned,
 }
 
 impl Feeder {
-    pub(super) fn new(drain: Drain) -> Feeder {
+    pub(super) fn new(drain: Drain, parts: &Parts) -> Feeder {
         let (queue, handled, counts, had_records) = Default::default();
         Feeder {
             takeover: drain.takeover().map(Box::new),
@@ -65,6 +92,80 @@ impl Feeder {
             had_records,
             follows_loss: false,
             has_caught_up: false,
+            may_bypass: may_bypass_backlog(&parts.spec),
+            feeding: Feeding::Yes,
+            is_crowded: false,
+            waits_for_other_write: false,
+            is_limited: false,
+            awaits_leftover: true,
+        }
+    }
+
+    pub(super) fn is_feeding(&self) -> bool {
+        matches!(self.feeding, Feeding::Yes | Feeding::Until(_))
+    }
+
+    /// Returns what holds for all further frames of the connection, if they can bypass the backlog. Call this only while
+    /// the writer is idle.
+    pub(super) fn evidence_for_direct(&self) -> Option<FrameEvidence> {
+        let pass = self.pass.as_ref().filter(|pass| pass.is_own && pass.is_open && pass.spec.is_none())?;
+        let is_settled = self.feeding == Feeding::Yes
+            && self.is_at_end
+            && self.handled == pass.at.offset
+            && !(self.is_searching() || self.is_comparing() || self.follows_loss || self.waits_for_other_write);
+        let is_certain = pass.at.offset >= pass.doubtful_before
+            && pass.doubtful_arrivals.as_ref().is_none_or(|time| time.end <= pass.at.arrived);
+        let proof = self.searched.as_ref().map_or(ReplayProof::Unsearched, |it| it.proof(pass.at.offset));
+        (is_settled && is_certain && self.is_unused()).then_some(FrameEvidence { proof, is_contested: false })
+    }
+
+    /// See [`Drain::is_unused`].
+    pub(super) fn is_unused(&self) -> bool {
+        self.pass.as_ref().is_some_and(|pass| self.drain.is_unused(pass))
+    }
+
+    /// Continues after entries that the writer has received directly. Those up to `handled` are submitted or committed.
+    /// The next batch has those up to `decoded`, whose repeated and filtered records are in `counts`.
+    pub(super) fn continue_after(&mut self, handled: Bookmark, decoded: (Offset, i64), counts: BatchCounts) {
+        (self.handled, self.counts, self.is_at_end) = (handled.offset, counts, false);
+        self.pass
+            .iter_mut()
+            .for_each(|pass| pass.at = Bookmark { offset: decoded.0, arrived: decoded.1, ..handled.clone() });
+    }
+
+    /// Tells the backlog what the writer is waiting for.
+    pub(super) fn note_delays(&mut self, writer: &Writer, parts: &Parts) {
+        if self.waits_for_other_write != writer.is_writing_beside_feed() {
+            self.waits_for_other_write = writer.is_writing_beside_feed();
+            self.drain.set_other_write(self.waits_for_other_write.then(|| parts.world.now()));
+        }
+        if self.is_limited != writer.is_limited() {
+            self.is_limited = writer.is_limited();
+            self.drain.set_limited(self.is_limited);
+        }
+    }
+
+    /// Reports the records of earlier holders that have been stored, and those that have not arrived in time.
+    pub(super) fn report_earlier_backlogs(
+        &mut self,
+        is_open: bool,
+        is_leaving: bool,
+        writer: &mut Writer,
+        parts: &Parts,
+    ) {
+        if !is_leaving && !self.awaits_leftover && self.is_in_own_stretch() {
+            return;
+        }
+        let (late, is_awaited) = self.drain.take_late_records();
+        self.awaits_leftover = is_awaited;
+        late.into_iter().for_each(|late| Writer::report_late_records(late, parts));
+        // The loss is added to the gap before this run, which must have its verdict first.
+        if is_awaited
+            && writer.has_recovered()
+            && (is_leaving || is_open)
+            && let Some(left) = self.drain.take_overdue(parts.world.now(), is_leaving)
+        {
+            writer.report_overdue_backlog(left, parts);
         }
     }
 
@@ -100,7 +201,7 @@ impl Feeder {
             let Poll::Ready(entries) = loading.as_mut().poll(cx) else { return false };
             (self.queue, self.loading) = (entries.into(), None);
         } else if self.queue.is_empty() {
-            match (self.drain.fetch(self.pass.as_ref(), cx), &self.pass) {
+            match (self.drain.fetch(self.pass.as_ref()), &self.pass) {
                 (Some(Found::Entries(entries)), _) => self.queue = entries.into(),
                 (Some(Found::OnDisk(blocks)), Some(pass)) => self.loading = Some(self.drain.load(pass, blocks)),
                 (Some(Found::End | Found::OnDisk(_)), _) => {
@@ -221,7 +322,7 @@ impl Feeder {
             self.queue.consume(length);
             // The next frames have arrived together with this one, so they are no more doubtful than it is.
             if decoded.rows > 0 && !keeps_position && writer.accepts_run(self.queue.as_bytes().len(), parts) {
-                let run = writer.decode_run(self.queue.texts(), self.queue.as_bytes().len());
+                let run = writer.decode_run(FeedEntry::texts(self.queue.as_bytes()), self.queue.as_bytes().len());
                 decoded += run.decoded;
                 end = end.plus(run.bytes, run.decoded.rows as u64);
                 self.queue.consume(run.bytes);

@@ -1,4 +1,4 @@
-//! What a live reader does for a flow with `continuity`, as a warm reader and as the flow's ordinary reader.
+//! What a reader does for a flow with `continuity`, as a warm reader and as the flow's ordinary reader.
 
 use std::{
     future::poll_fn,
@@ -21,15 +21,13 @@ use tenure_flow_rules::{
 };
 use tracing::warn;
 
-use super::LiveReader;
-use crate::{
-    backlog::{Appender, HeldBacklog},
-    pipeline::reader::{
-        destination::Destination,
-        events::{EventSender, EventTracker},
-        window_pool::PooledWindow,
-    },
+use super::{
+    Reader,
+    destination::Destination,
+    events::{EventSender, EventTracker},
+    window_pool::PooledWindow,
 };
+use crate::backlog::{Appender, HeldBacklog};
 
 /// Maximum number of bytes that a reader takes from its connection when it is closed. By default, Linux buffers up to
 /// 6 MiB for a socket.
@@ -52,16 +50,17 @@ pub struct WarmUp {
     pub holder: Holder,
 }
 
-impl LiveReader {
+impl Reader {
     /// Creates a warm reader, which connects at once.
-    pub(in crate::pipeline::reader) fn warm(
+    pub(super) fn warm(
         WarmUp { spec, may_discard, validity, holder, .. }: &WarmUp,
         window: PooledWindow,
         sender: EventSender,
         opener: &Arc<dyn Opener>,
         world: &Arc<dyn World>,
-    ) -> LiveReader {
-        let mut reader = LiveReader::unstarted(Destination::Window(window), spec, opener, world, validity, *holder);
+    ) -> Reader {
+        let mut reader =
+            Reader::unstarted(Destination::Window(Box::new(window)), spec, opener, world, validity, *holder);
         reader.events = Some(Box::new(EventTracker::new(sender)));
         reader.update_warm(spec, *may_discard);
         reader.connect();
@@ -69,7 +68,7 @@ impl LiveReader {
     }
 
     /// Applies a later order to a warm reader.
-    pub(in crate::pipeline::reader) fn update_warm(&mut self, spec: &Arc<Spec>, may_discard: bool) {
+    pub(super) fn update_warm(&mut self, spec: &Arc<Spec>, may_discard: bool) {
         if let Some(window) = self.appender.window() {
             window.change(|window| {
                 window.use_document(spec);
@@ -80,7 +79,7 @@ impl LiveReader {
     }
 
     /// Replaces the connection of a warm reader, because it misses records.
-    pub(in crate::pipeline::reader) fn reconnect(&mut self) {
+    pub(super) fn reconnect(&mut self) {
         if self.connection.is_open() {
             let detail = "the new connection is open, but misses records that the flow's connection receives";
             warn!(flow = %self.spec.id, "{detail}; reconnecting it");
@@ -89,15 +88,15 @@ impl LiveReader {
     }
 
     /// Makes a warm reader the flow's ordinary reader, and its entries the flow's backlog.
-    pub(in crate::pipeline::reader) fn adopt(&mut self, backlog: &HeldBacklog, grant: &Grant, coverage: Coverage) {
+    pub(super) fn adopt(&mut self, backlog: &HeldBacklog, grant: &Grant, coverage: Coverage) {
         let (Some(window), Some(events)) = (self.appender.window(), &self.events) else { return };
         // The node may not have received the end of the connection that `coverage` describes.
         let coverage = if events.is_established() { coverage } else { Coverage::Unknown };
         let kept = window.change(|window| window.take(coverage, self.world.unix_micros()));
         // The holder has counted the bytes and the answered messages of the time before the window.
         self.bytes = self.bytes.min(kept.entries.iter().map(|entries| entries.as_bytes().len() as u64).sum());
-        if window.may_discard() {
-            (self.report.filtered, self.report.filtered_bytes) = (0, 0);
+        if let Some(report) = self.report.as_mut().filter(|_| window.may_discard()) {
+            (report.filtered, report.filtered_bytes) = (0, 0);
         }
         let appender = Appender::new(backlog.clone(), grant, &self.spec);
         if let Some(since) = kept.since {
@@ -108,7 +107,7 @@ impl LiveReader {
             appender.disconnected();
         }
         backlog.note_takeover(appender.key(), kept.handover, kept.is_unbroken, self.world.unix_micros() / 1000);
-        self.appender = Destination::Backlog(appender);
+        self.appender = Destination::Backlog(Box::new(appender));
         (self.validity, self.is_strict) = (grant.validity.clone(), grant.on_lease_loss == OnLeaseLoss::Stop);
         if self.connection.is_waiting() || self.connection.has_ended() {
             self.connect();
@@ -116,8 +115,8 @@ impl LiveReader {
     }
 
     /// Returns the records of a warm reader.
-    pub(in crate::pipeline::reader) fn into_window(self) -> Option<PooledWindow> {
-        if let Destination::Window(window) = self.appender { Some(window) } else { None }
+    pub(super) fn into_window(self) -> Option<PooledWindow> {
+        if let Destination::Window(window) = self.appender { Some(*window) } else { None }
     }
 
     pub(super) fn is_warm(&self) -> bool {
@@ -168,7 +167,7 @@ impl LiveReader {
 
     /// Treats a panic of the source as the end of its connection, because the node relies on the reader's events.
     /// Returns false if the flow has no `continuity`, and the reader must not be polled again.
-    pub(in crate::pipeline::reader) fn survive_panic(&mut self) -> bool {
+    pub(super) fn survive_panic(&mut self) -> bool {
         if self.events.is_some() {
             self.connection.drop_source(&self.spec);
             self.ended(Reason::new(Code::Panicked, "the source panicked"), Ending::default(), None);
