@@ -6,6 +6,7 @@
 //! is dropped.
 
 use std::{
+    cell::RefCell,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -21,7 +22,10 @@ use tenure_document::{
     moment::{Moment, Rng},
 };
 use tenure_flow_rules::grant::{Grant, Permit};
-use tokio::{sync::mpsc, task::coop::consume_budget};
+use tokio::{
+    sync::mpsc,
+    task::coop::{consume_budget, unconstrained},
+};
 
 use crate::{
     committer::{
@@ -58,6 +62,27 @@ pub async fn cancelled<P>(commands: &mut mpsc::UnboundedReceiver<WriterCommand<P
             None => return,
         }
     }
+}
+
+/// A committer that has received batches in the current round, and the flow of the first one.
+type RoundEntry = (mpsc::UnboundedSender<HandleRequest>, FlowId);
+
+thread_local! {
+    /// Present during [`in_one_round`].
+    static ROUND: RefCell<Option<Vec<RoundEntry>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, which polls many flows. Their batches reach each committer together, and are then written at once.
+pub async fn in_one_round(work: impl FnOnce()) {
+    // Tokio's timers and channels would otherwise pretend not to be ready once the task has used up its budget.
+    unconstrained(async {
+        ROUND.set(Some(Vec::new()));
+        work();
+        for (requests, flow) in ROUND.take().unwrap_or_default() {
+            drop(requests.send(HandleRequest::Hurry(flow)));
+        }
+    })
+    .await;
 }
 
 /// Sends a command to one writer without blocking.
@@ -147,8 +172,17 @@ impl<P: Payload> Group<P> {
         let (&Grant { ref flow, token, holder, origin, .. }, until) = (permit.grant, permit.until.cloned());
         // The task must see a strict flow's deadline at once, even if the batch itself may wait.
         let is_urgent = !load.may_wait() || until.is_some();
+        let is_in_round = ROUND.with_borrow_mut(|round| {
+            let Some(round) = round else { return false };
+            if !round.iter().any(|(requests, _)| requests.same_channel(&self.requests)) {
+                round.push((self.requests.clone(), flow.clone()));
+            }
+            true
+        });
         let mut queue = self.queue.state.lock();
         let wakes = match queue.task {
+            TaskState::Exited => return PendingWrite::done(gone()),
+            _ if is_in_round => false,
             TaskState::Idle => true,
             TaskState::Gathering => is_urgent,
             TaskState::Woken if is_urgent => {
@@ -156,7 +190,6 @@ impl<P: Payload> Group<P> {
                 false
             }
             TaskState::Woken | TaskState::Urged => false,
-            TaskState::Exited => return PendingWrite::done(gone()),
         };
         let ticket = Ticket(queue.next_ticket);
         queue.next_ticket += 1;

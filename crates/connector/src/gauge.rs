@@ -64,8 +64,6 @@ pub struct Gauge {
     pub sparse_columns: AtomicU64,
     /// Whether a source that repeats its request has read a complete response, and waits to send the next request.
     pub is_between_requests: AtomicBool,
-    /// Whether the pipeline is only reading and writing, and its source [may be read late](crate::source::Source).
-    pub may_run_late: AtomicBool,
     /// Whether the sink has a position, so that a requested seek is no longer needed.
     pub is_seek_done: AtomicBool,
     /// Whether the requested replay of rejected records has finished.

@@ -9,7 +9,6 @@ use std::{
 };
 
 use futures_util::task::AtomicWaker;
-use tenure_codec::prefetch::prefetch;
 
 /// How a pipeline should stop. A greater value is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -33,8 +32,6 @@ struct Shared {
     raised: AtomicU8,
     is_aborted: AtomicBool,
     watcher: AtomicWaker,
-    /// The task that owns the pipeline, which another thread may be polling.
-    owner: AtomicWaker,
 }
 
 impl StopSignal {
@@ -72,12 +69,6 @@ impl StopSignal {
         self.get()
     }
 
-    /// Starts to load the signal into the processor's caches.
-    #[inline]
-    pub fn prefetch(&self) {
-        prefetch(&*self.0);
-    }
-
     /// Wakes the task that watches the signal, without requesting anything.
     pub fn wake(&self) {
         self.0.watcher.wake();
@@ -86,12 +77,12 @@ impl StopSignal {
     /// Asks the task that runs the pipeline to drop it. This is for a pipeline that has not stopped in time.
     pub fn abort(&self) {
         self.0.is_aborted.store(true, Ordering::Release);
-        self.0.owner.wake();
+        self.0.watcher.wake();
     }
 
     /// Returns true if [`StopSignal::abort`] has been called. Otherwise wakes the task of `cx` when that happens.
     pub fn watch_abort(&self, cx: &Context<'_>) -> bool {
-        self.0.owner.register(cx.waker());
+        self.0.watcher.register(cx.waker());
         self.0.is_aborted.load(Ordering::Acquire)
     }
 }
@@ -111,10 +102,9 @@ mod tests {
     }
 
     #[test]
-    fn an_abort_wakes_the_owner_even_if_another_thread_polls_the_pipeline() {
+    fn an_abort_wakes_the_task_that_runs_the_pipeline() {
         let (signal, owner) = (StopSignal::new(), Arc::new(Flag(AtomicBool::new(false))));
         assert!(!signal.watch_abort(&Context::from_waker(&Waker::from(Arc::clone(&owner)))));
-        assert_eq!(signal.watch(&Context::from_waker(Waker::noop())), None);
         signal.abort();
         assert!(owner.0.load(Ordering::Relaxed));
     }

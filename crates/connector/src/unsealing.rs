@@ -14,14 +14,13 @@ use tenure_document::{
     },
     id::FlowId,
 };
-use tenure_flow_rules::supervisor::Exit;
 use tenure_net::download::Download;
 use tenure_system::keyring::{self, KeySource, KeysUnavailable};
 use tracing::debug;
 
 use crate::{
     sink::{FenceStates, FlowSink, SinkOpener},
-    source::{ConverterLoading, Opener, PipelineView, Source, SourceSecrets},
+    source::{ConverterLoading, Opener, Source, SourceSecrets},
 };
 
 /// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow to that opener.
@@ -83,10 +82,6 @@ async fn with_open_sink(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spe
 impl<T: Opener + 'static> Opener for Unsealing<T> {
     fn room(&self) -> Result<(), Reason> {
         self.inner.room()
-    }
-
-    fn run(&self, pipeline: BoxFuture<'static, Exit>, view: &PipelineView<'_>) -> BoxFuture<'static, Exit> {
-        self.inner.run(pipeline, view)
     }
 
     fn replace_document(&self, flow: &FlowId, latest: Option<Arc<Spec>>) {

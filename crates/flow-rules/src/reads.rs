@@ -10,20 +10,23 @@ use tenure_document::{
     moment::Moment,
 };
 
-/// The pause between two rounds of the thread that reads slow feeds. Rows wait much longer than this for their commit.
-pub const MAX_READ_DELAY: Duration = Duration::from_millis(30);
-/// The longest time for which the shared thread works in one round. The flows that it has not reached by then leave it.
-pub const MAX_ROUND_DURATION: Duration = Duration::from_millis(30);
-/// How often the shared thread polls one pipeline in a round. A pipeline that still has work then leaves, because it
-/// would otherwise fall behind a feed of many small messages.
-pub const MAX_POLLS_PER_ROUND: usize = 4;
-/// A feed is slow if it sends at most this much in each [`RATE_PERIOD`].
-const MAX_SLOW_BYTES: u64 = 128 * 1024;
+/// The time between the starts of two rounds, in which the shard reads its feeds and submits their rows. Each round costs
+/// the database a transaction, and a row waits for at most one round.
+pub const ROUND_INTERVAL: Duration = Duration::from_millis(150);
+/// The longest time for which the shard works in one round. The flows that it has not reached by then leave it.
+pub const MAX_ROUND_DURATION: Duration = Duration::from_millis(75);
+/// The number of steps that a flow may take in one round. A flow that still has work then leaves, because it would
+/// otherwise fall behind a feed of many small messages.
+pub const MAX_STEPS_PER_ROUND: usize = 256;
+/// The number of flows that a node reads without a delay, because so few wake-ups cost little.
+pub const MAX_PROMPT_FLOWS: usize = 16;
+/// A feed is slow if it sends at most this much in each [`RATE_PERIOD`]. One round's data then fits into its socket.
+const MAX_SLOW_BYTES: u64 = 256 * 1024;
 const RATE_PERIOD: Duration = Duration::from_secs(1);
-/// How long a flow stays away from the shared thread after it has had to leave.
+/// How long a flow stays away from the shard after it has had to leave.
 const REJOIN_DELAY: Duration = Duration::from_secs(3);
 
-/// Decides whether a flow runs on the thread that reads slow feeds, or in a task of its own.
+/// Decides whether a flow runs in the shard of slow feeds, or in a task of its own.
 #[derive(Debug, Default)]
 pub struct ThreadChoice {
     period_end: Moment,
@@ -33,7 +36,7 @@ pub struct ThreadChoice {
 }
 
 impl ThreadChoice {
-    /// Notes the number of bytes that the flow has read so far. Returns true if the flow may share the thread.
+    /// Notes the number of bytes that the flow has read so far. Returns true if the flow may be in the shard.
     pub fn may_share(&mut self, now: Moment, bytes: u64) -> bool {
         let is_fast = bytes - self.bytes_before > MAX_SLOW_BYTES;
         if is_fast {
@@ -45,15 +48,10 @@ impl ThreadChoice {
         now >= self.not_before
     }
 
-    /// Keeps the flow away from the shared thread for a while.
+    /// Keeps the flow away from the shard for a while.
     pub fn leave(&mut self, now: Moment) {
         self.not_before = now.after(REJOIN_DELAY);
     }
-}
-
-/// Returns how often the shared thread may poll its next pipeline, in a round that has `lasted` this long.
-pub fn allowed_polls(lasted: Duration) -> usize {
-    if lasted < MAX_ROUND_DURATION { MAX_POLLS_PER_ROUND } else { 0 }
 }
 
 /// Returns whether the flow's data may wait in its socket.

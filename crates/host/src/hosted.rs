@@ -89,6 +89,8 @@ pub struct NodeHost {
     pub data: Handle,
     /// The runtime for the sinks' transactions. If it is not `data`, a node that is short of CPU keeps committing.
     pub databases: Handle,
+    /// The runtime that reads slow feeds. If it is not `data`, its rounds do not delay the other feeds.
+    pub shard: Handle,
     /// Called when the node cannot continue. If the hook returns, the node's tasks are cancelled. A pipeline that
     /// blocks its thread cannot be cancelled, so only a hook that exits the process is certain to stop a strict flow.
     pub on_fatal_error: FatalErrorHook,
@@ -176,6 +178,7 @@ impl HostedNode {
             control,
             data,
             data_runtime: host.data,
+            shard: Arc::new(tasks.0.world(host.shard)),
             databases: (host.databases.clone(), Arc::new(tasks.0.world(host.databases))),
         };
         let record = record(config, &dir, random_holder(), api_address, startup.engine.peer());
@@ -336,6 +339,7 @@ struct Startup<'a> {
     data: Arc<dyn Process>,
     data_runtime: Handle,
     databases: (Handle, Arc<dyn Process>),
+    shard: Arc<dyn Process>,
 }
 
 impl Startup<'_> {
@@ -356,6 +360,7 @@ impl Startup<'_> {
             .map_err(|error| StartError(format!("cannot set up requests to other nodes: {error}")))?;
         let mut builder = NodeBuilder::new(setup, record, store, Arc::clone(control), push)
             .data_world(Arc::clone(data))
+            .shard_world(Arc::clone(&self.shard))
             .report_receivers(recipients)
             .meter(processors::of_this_process(), config.swap_interval)
             .metrics(metrics.clone())

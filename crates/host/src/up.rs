@@ -31,7 +31,9 @@ pub fn run(config: &Config, flows: LoadedDocuments, run_trial: RunTrial) -> Resu
     let control = runtime("control", 2)?;
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     let (data, databases) = (runtime("data", cores)?, runtime("sinks", cores.div_ceil(2))?);
+    let shard = runtime("shard", 1)?;
     let host = NodeHost {
+        shard: shard.handle().clone(),
         data: data.handle().clone(),
         databases: databases.handle().clone(),
         on_fatal_error: Arc::new(|why| critical_task::abort_process(why)),
@@ -39,6 +41,7 @@ pub fn run(config: &Config, flows: LoadedDocuments, run_trial: RunTrial) -> Resu
     };
     let done = control.block_on(run_node(config, flows, host));
     data.shutdown_timeout(Duration::from_millis(200));
+    shard.shutdown_timeout(Duration::from_millis(200));
     databases.shutdown_timeout(Duration::from_millis(200));
     control.shutdown_timeout(Duration::from_millis(500));
     done

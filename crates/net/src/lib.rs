@@ -14,6 +14,7 @@ pub mod proxy;
 pub mod reach;
 pub mod redirect;
 pub mod signatures;
+pub mod socket;
 pub mod tls;
 pub mod transcript;
 pub mod unauthorized;

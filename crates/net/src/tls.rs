@@ -6,31 +6,29 @@ use parking_lot::{Mutex, MutexGuard};
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_system::pem;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
     certificate,
     certificate::{CertificateVerifier, Check},
+    socket::FeedSocket,
 };
 
 /// A TCP connection to a feed, with or without TLS.
 pub trait FeedStream: AsyncRead + AsyncWrite + Unpin + Send {
     /// Returns the underlying socket.
-    fn socket(&mut self) -> &mut TcpStream;
+    fn socket(&mut self) -> &mut FeedSocket;
 }
 
-impl FeedStream for TcpStream {
-    fn socket(&mut self) -> &mut TcpStream {
+impl FeedStream for FeedSocket {
+    fn socket(&mut self) -> &mut FeedSocket {
         self
     }
 }
 
-impl FeedStream for Box<TlsStream<TcpStream>> {
-    fn socket(&mut self) -> &mut TcpStream {
+impl FeedStream for Box<TlsStream<FeedSocket>> {
+    fn socket(&mut self) -> &mut FeedSocket {
         self.get_mut().0
     }
 }

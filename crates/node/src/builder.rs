@@ -21,11 +21,12 @@ use tenure_control::{
     },
 };
 use tenure_document::{id::NodeName, token::Holder};
+use tenure_flow_rules::reads::MAX_PROMPT_FLOWS;
 use tenure_flow_rules::shutdown::ShutdownDeadline;
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
     connectors::{Connectors, Setup as ConnectSetup},
-    pipeline::LiveFeeds,
+    pipeline::{LiveFeeds, Shard},
 };
 use tenure_store::{Key, Store};
 use tokio::sync::{mpsc, watch};
@@ -75,6 +76,8 @@ pub struct NodeBuilder {
     store: Arc<dyn Store>,
     control: Arc<dyn Process>,
     data: Arc<dyn Process>,
+    shard: Arc<dyn Process>,
+    max_prompt_flows: usize,
     push: Push,
     receivers: Option<Arc<dyn ReportReceivers>>,
     meter: Option<(ProcessorMeter, Duration)>,
@@ -134,6 +137,8 @@ impl NodeBuilder {
             record,
             store,
             control: Arc::clone(&world),
+            shard: Arc::clone(&world),
+            max_prompt_flows: MAX_PROMPT_FLOWS,
             data: world,
             push,
             receivers: None,
@@ -152,6 +157,16 @@ impl NodeBuilder {
     /// Runs the pipelines and other heavy work in `data`, so that they cannot delay the renewal of the session.
     pub fn data_world(self, data: Arc<dyn Process>) -> NodeBuilder {
         NodeBuilder { data, ..self }
+    }
+
+    /// Runs the [`Shard`] in a world of its own, so that its rounds cannot delay other feeds.
+    pub fn shard_world(self, shard: Arc<dyn Process>) -> NodeBuilder {
+        NodeBuilder { shard, ..self }
+    }
+
+    /// Replaces [`MAX_PROMPT_FLOWS`].
+    pub fn max_prompt_flows(self, max_prompt_flows: usize) -> NodeBuilder {
+        NodeBuilder { max_prompt_flows, ..self }
     }
 
     /// See [`Reporter::with_receivers`].
@@ -226,7 +241,9 @@ impl NodeBuilder {
         };
         let (backlogs, spooler) = Backlogs::new(self.backlogs, data.clone(), &setup.rng);
         critical_task::spawn(&data, "the spooler", spooler);
-        let feeds = LiveFeeds::new(backlogs.clone());
+        let (shard, rounds) = Shard::new(self.shard.clone(), self.max_prompt_flows);
+        critical_task::spawn(&self.shard, "the shard of slow feeds", rounds);
+        let feeds = LiveFeeds::new(backlogs.clone()).with_shard(shard);
         let connectors = Connectors::new(connectors(context)).with_live_feeds(feeds.clone());
         critical_task::spawn(&data, "the check for lost commits", connectors.watch_commits());
 

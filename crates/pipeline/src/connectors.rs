@@ -10,7 +10,7 @@ use tenure_connector::{
     gauge::{Gauge, OnPhase},
     loss::LossReport,
     sink::{ClaimError, FenceStates, SinkOpener, archive::Archive},
-    source::{Opener, PipelineView, SourceSecrets},
+    source::{Opener, SourceSecrets},
     stop::StopSignal,
     world::World,
 };
@@ -89,13 +89,11 @@ impl Connectors {
         let flow = self.sinks.open(Arc::clone(&spec)).then(move |sink| match opener.room().and(sink) {
             Ok(sink) => {
                 let parts = Parts { grant, spec, sink, opener, world, memory, stop, gauge, on_phase };
-                let Parts { spec, opener, world, gauge, .. } = parts.clone();
-                let pipeline = match (parts.sink.driver(), feed) {
+                match (parts.sink.driver(), feed) {
                     (Some(driver), _) => drive(driver, parts).boxed(),
                     (None, Some(feed)) => pipeline::run_buffered(parts, feed),
                     (None, None) => pipeline::run(parts).boxed(),
-                };
-                opener.run(pipeline, &PipelineView { spec: &spec, gauge: &gauge, world: &world })
+                }
             }
             Err(reason) => ready(Exit::Failed(reason)).boxed(),
         });

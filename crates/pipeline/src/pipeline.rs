@@ -17,6 +17,7 @@ mod reader;
 mod repair;
 mod running;
 mod seek;
+mod shard;
 mod start;
 mod writer;
 
@@ -30,6 +31,7 @@ pub(crate) use self::driven::drive;
 pub use self::{
     parts::Parts,
     reader::{Announcements, LiveFeed, LiveFeeds, ReaderHook, WarmTotals, WarmUp},
+    shard::Shard,
     writer::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS},
 };
 
@@ -39,14 +41,14 @@ const LEDGER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a flow with back pressure until it ends. Panics in a connector are not caught here.
 pub fn run(parts: Parts) -> impl Future<Output = Exit> + Send {
-    running::run(start::start(parts, None))
+    running::run(start::start(parts, None), None)
 }
 
 /// Like [`run`], for a flow that has a backlog.
-pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
+pub fn run_buffered(parts: Parts, mut feed: LiveFeed) -> BoxFuture<'static, Exit> {
     if feed.is_live() && parts.spec.continuity.is_some() {
         return Box::pin(async move {
-            let exit = running::run(start::start(parts.clone(), Some(feed))).await;
+            let exit = running::run(start::start(parts.clone(), Some(feed)), None).await;
             // Without a standby, the flow must reconnect at once after a failure.
             let has_standby = parts.spec.is_standby_mode();
             if matches!(exit, Exit::Stopped | Exit::Failed(_)) && (has_standby || parts.stop.get().is_some()) {
@@ -55,7 +57,8 @@ pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
             exit
         });
     }
-    Box::pin(running::run(start::start(parts, Some(feed))))
+    let candidate = feed.shard.take().map(Shard::candidate);
+    Box::pin(running::run(start::start(parts, Some(feed)), candidate))
 }
 
 /// Gives the ledger time to write the flow's events. A second node can take over within milliseconds, and the ledger

@@ -25,6 +25,7 @@ use tenure_document::flow::{
         Codec, Compression, ControlMessages, Document, Hello, Keepalive, LoginRequest, MessageKind, Step, fill_message,
     },
 };
+use tenure_net::socket::FeedSocket;
 use tenure_net::transcript::{Transmission, report};
 
 pub(crate) use self::saving::Saver;
@@ -183,7 +184,6 @@ async fn run_hello<L: DuplexSource + 'static>(
         deadline.limit("the upstream did not read the hello", poll_fn(|cx| talk.line.poll_flush(cx))).await?;
         from = talk.early.len();
     }
-    talk.line.finish_hello();
     if talk.replies.is_empty() {
         // The flow has no automatic replies, so there is no need to wait for complete messages. Pass on the buffered
         // partial line as ordinary data.
@@ -353,7 +353,9 @@ impl<L: DuplexSource> Conversation<L> {
             self.poll_answering(cx, take, on_answered)
         };
         match &mut self.keepalive_timer {
-            Some(timer) => timer.check(cx, read, || self.line.has_delayed_data()),
+            Some(timer) => {
+                timer.check(cx, read, || self.line.socket().is_some_and(|socket| socket.has_unreported_data()))
+            }
             None => read,
         }
     }
@@ -449,11 +451,7 @@ impl<L: DuplexSource> Source for Conversation<L> {
         self.keepalive_timer.is_some() || !self.replies.is_empty() || self.line.needs_polling()
     }
 
-    fn may_delay_reads(&self) -> bool {
-        self.line.may_delay_reads()
-    }
-
-    fn has_delayed_data(&mut self) -> bool {
-        self.line.has_delayed_data()
+    fn socket(&mut self) -> Option<&mut FeedSocket> {
+        self.line.socket()
     }
 }

@@ -9,6 +9,7 @@ use tenure_document::flow::{
     reason::Code,
     spec::{Codec, Compression},
 };
+use tenure_net::socket::FeedSocket;
 
 use crate::duplex::{DuplexSource, Outgoing};
 
@@ -122,12 +123,8 @@ impl Source for Decompressed {
         self.line.needs_polling()
     }
 
-    fn may_delay_reads(&self) -> bool {
-        self.line.may_delay_reads()
-    }
-
-    fn has_delayed_data(&mut self) -> bool {
-        self.line.has_delayed_data()
+    fn socket(&mut self) -> Option<&mut FeedSocket> {
+        self.line.socket()
     }
 }
 
@@ -138,10 +135,6 @@ impl DuplexSource for Decompressed {
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
         self.line.poll_flush(cx)
-    }
-
-    fn finish_hello(&mut self) {
-        self.line.finish_hello();
     }
 
     fn has_messages(&self) -> bool {

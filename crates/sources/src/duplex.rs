@@ -13,9 +13,6 @@ pub(crate) trait DuplexSource: Source {
     /// Ready when all queued messages have been sent.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>>;
 
-    /// Called after the `hello` steps. From then on, a late read no longer delays the start of the flow.
-    fn finish_hello(&mut self) {}
-
     /// True if each chunk is a complete message, and false if the chunks form one stream of bytes.
     fn has_messages(&self) -> bool {
         false

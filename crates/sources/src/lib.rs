@@ -36,7 +36,6 @@ mod registry;
 mod request;
 mod saved;
 mod read_to_end;
-mod reader_thread;
 mod spawner;
 mod tcp;
 #[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]

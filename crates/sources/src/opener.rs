@@ -9,15 +9,13 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tenure_codec::record::Position;
-use tenure_connector::source::{
-    ConverterLoading, OPEN_TIMEOUT, Opener, PipelineView, Source, SourceSecrets, with_converter,
-};
+use tenure_connector::source::{ConverterLoading, OPEN_TIMEOUT, Opener, Source, SourceSecrets, with_converter};
 use tenure_document::flow::{
     Reason, Spec,
     reason::Code,
     spec::{Document, HttpSource, LoginParam, OAuth2Login, SourceKind, Step},
 };
-use tenure_flow_rules::{supervisor::Exit, upstream::Limit};
+use tenure_flow_rules::upstream::Limit;
 use tenure_net::{
     download::Download,
     http::{HttpClient, Route},
@@ -40,7 +38,6 @@ use crate::{
     login::LoginCall,
     placeholders::{PlaceholderValues, add_time_and_signatures, fixed_values},
     reach,
-    reader_thread::ReaderThread,
     registry::SchemaLoader,
     request,
     saved::{KeptLogins, SavedValue},
@@ -60,7 +57,6 @@ pub struct Sources {
     tokens: TokenClient,
     refresh_tokens: Option<Arc<dyn RefreshTokenStore>>,
     logins: KeptLogins,
-    reader_thread: Arc<ReaderThread>,
     timeout_after: Duration,
     is_preview: bool,
 }
@@ -99,7 +95,6 @@ impl Sources {
             tokens: TokenClient::new(http),
             refresh_tokens: None,
             logins: KeptLogins::default(),
-            reader_thread: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
             is_preview: false,
         }
@@ -160,10 +155,6 @@ impl Sources {
 impl Opener for Sources {
     fn room(&self) -> Result<(), Reason> {
         descriptors::room()
-    }
-
-    fn run(&self, pipeline: BoxFuture<'static, Exit>, view: &PipelineView<'_>) -> BoxFuture<'static, Exit> {
-        self.reader_thread.run(pipeline, view)
     }
 
     fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
@@ -414,21 +405,18 @@ impl Sources {
             });
             Ok::<_, Reason>(script)
         };
-        let watch = || self.reader_thread.watch(document);
         // Each source's future is boxed, so that a flow which waits for its turn reserves no memory for any of them.
         let source = match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
                 let route = tcp::route(tcp, reach::of(document, None, &self.networks), secrets.proxy(document)?);
                 let call = self.turn(call, &tcp.address, document).await;
-                let opening =
-                    Box::pin(tcp::open(tcp, route, script(values, "\n")?, self.http.trust().clone(), call, watch()));
+                let opening = Box::pin(tcp::open(tcp, route, script(values, "\n")?, self.http.trust().clone(), call));
                 self.with_timeout(opening).await?.await
             }
             Some(SourceKind::WebSocket(ws)) => {
                 let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
                 let call = self.turn(call, &target.address, document).await;
-                let opening =
-                    Box::pin(websocket::open(target, script(values, "")?, self.http.trust().clone(), call, watch()));
+                let opening = Box::pin(websocket::open(target, script(values, "")?, self.http.trust().clone(), call));
                 self.with_timeout(opening).await?.await
             }
             Some(SourceKind::Http(http)) => {

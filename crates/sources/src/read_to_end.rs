@@ -9,11 +9,8 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tenure_net::tls::FeedStream;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tenure_net::{socket::FeedSocket, tls::FeedStream};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A stream that discards its writes once the peer has gone, and reports that error after the last byte is read.
 pub(crate) struct ReadToEnd<S> {
@@ -68,7 +65,7 @@ impl<S: FeedStream> AsyncWrite for ReadToEnd<S> {
 }
 
 impl<S: FeedStream> FeedStream for ReadToEnd<S> {
-    fn socket(&mut self) -> &mut TcpStream {
+    fn socket(&mut self) -> &mut FeedSocket {
         self.stream.socket()
     }
 }

@@ -12,6 +12,7 @@ use tenure_net::{
     http::Route,
     proxy::Proxy,
     reach::Reach,
+    socket::FeedSocket,
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
@@ -22,7 +23,6 @@ use crate::{
     conversation::{Greeting, Script, begin},
     duplex::{DuplexSource, Outgoing},
     read_to_end::ReadToEnd,
-    reader_thread::SocketWatch,
 };
 
 /// Returns how the source reaches its server.
@@ -38,22 +38,18 @@ pub(crate) async fn open(
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
-    watch: Option<SocketWatch>,
 ) -> Result<Greeting, Reason> {
-    let (stream, _) = route.open_socket(&tcp.address, tcp.tls).await?;
+    let stream = FeedSocket::from(route.open_socket(&tcp.address, tcp.tls).await?.0);
     if !tcp.tls {
         return Ok(begin(
-            Connection { stream: ReadToEnd::new(stream), call, close: End::Closed, out: Vec::new(), watch },
+            Connection { stream: ReadToEnd::new(stream), call, close: End::Closed, out: Vec::new() },
             script,
         ));
     }
     // A TLS session is large, and plain connections should not reserve memory for one.
     Box::pin(async move {
         let stream = trust.encrypt(route.files, &tcp.address, stream, || call.was_closed()).await?;
-        Ok(begin(
-            Connection { stream: ReadToEnd::new(stream), call, close: End::Record, out: Vec::new(), watch },
-            script,
-        ))
+        Ok(begin(Connection { stream: ReadToEnd::new(stream), call, close: End::Record, out: Vec::new() }, script))
     })
     .await
 }
@@ -66,12 +62,10 @@ struct Connection<S> {
     close: End,
     /// Bytes queued for sending.
     out: Vec<u8>,
-    watch: Option<SocketWatch>,
 }
 
 impl<S: FeedStream> Source for Connection<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        self.watch.iter_mut().for_each(|watch| watch.follow_flow(self.stream.socket()));
         if !self.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
@@ -99,12 +93,8 @@ impl<S: FeedStream> Source for Connection<S> {
         })
     }
 
-    fn may_delay_reads(&self) -> bool {
-        self.watch.as_ref().is_some_and(SocketWatch::may_delay_reads)
-    }
-
-    fn has_delayed_data(&mut self) -> bool {
-        self.watch.as_ref().is_some_and(|watch| watch.has_delayed_data(self.stream.socket()))
+    fn socket(&mut self) -> Option<&mut FeedSocket> {
+        Some(self.stream.socket())
     }
 }
 
@@ -118,10 +108,6 @@ impl<S: FeedStream> DuplexSource for Connection<S> {
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
         let sent = ready!(poll_send(&mut self.stream, cx, &mut self.out));
         Poll::Ready(sent.map_err(|error| connection_failed(self.call.address(), &error)))
-    }
-
-    fn finish_hello(&mut self) {
-        self.watch.iter_mut().for_each(|watch| watch.finish_hello(self.stream.socket()));
     }
 }
 

@@ -23,6 +23,7 @@ use tenure_document::{
 use tenure_net::{
     http::{DEFAULT_USER_AGENT, Route, basic_auth},
     redirect::{self, MAX_REDIRECTS},
+    socket::FeedSocket,
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
@@ -43,7 +44,6 @@ use crate::{
     handshake::{Handshake, Request, perform},
     placeholders::PlaceholderValues,
     read_to_end::ReadToEnd,
-    reader_thread::SocketWatch,
     request::{address, headers, is_secure, place, uri},
 };
 
@@ -167,20 +167,20 @@ pub(crate) async fn open(
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
-    watch: Option<SocketWatch>,
 ) -> Result<Greeting, Reason> {
     for _ in 0..=MAX_REDIRECTS {
         let WebSocketTarget { uri, address, route, place, .. } = &target;
-        let (mut stream, server) = route.open_socket(address, is_secure(uri)).await?;
+        let (stream, server) = route.open_socket(address, is_secure(uri)).await?;
+        let mut stream = FeedSocket::from(stream);
         let next = if is_secure(uri) {
             let mut stream = trust.encrypt(route.files.clone(), address, stream, || call.was_closed()).await?;
             match perform(&mut stream, place, target.request(), &call).await? {
-                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, watch).await,
+                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call).await,
                 Handshake::Redirected(next) => next,
             }
         } else {
             match perform(&mut stream, place, target.request(), &call).await? {
-                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call, watch).await,
+                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call).await,
                 Handshake::Redirected(next) => next,
             }
         };
@@ -195,7 +195,6 @@ async fn greet<S: FeedStream + 'static>(
     target: &WebSocketTarget,
     script: Script,
     call: ConnectionAttempt,
-    watch: Option<SocketWatch>,
 ) -> Result<Greeting, Reason> {
     let WebSocketTarget { place, max_message, .. } = target;
     let longest = *max_message as usize;
@@ -209,7 +208,7 @@ async fn greet<S: FeedStream + 'static>(
     })?;
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
     Ok(begin(
-        Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new(), watch },
+        Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new() },
         script,
     ))
 }
@@ -221,12 +220,10 @@ struct Socket<S> {
     is_finite: bool,
     /// Messages queued for sending.
     out: VecDeque<Message>,
-    watch: Option<SocketWatch>,
 }
 
 impl<S: FeedStream> Source for Socket<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        self.watch.iter_mut().for_each(|watch| watch.follow_flow(self.socket.get_mut().inner().socket()));
         if !self.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
@@ -272,12 +269,8 @@ impl<S: FeedStream> Source for Socket<S> {
         true
     }
 
-    fn may_delay_reads(&self) -> bool {
-        self.watch.as_ref().is_some_and(SocketWatch::may_delay_reads)
-    }
-
-    fn has_delayed_data(&mut self) -> bool {
-        self.watch.as_ref().is_some_and(|watch| watch.has_delayed_data(self.socket.get_mut().inner().socket()))
+    fn socket(&mut self) -> Option<&mut FeedSocket> {
+        Some(self.socket.get_mut().inner().socket())
     }
 }
 
@@ -300,10 +293,6 @@ impl<S: FeedStream> DuplexSource for Socket<S> {
         }
         let flushed = ready!(socket.poll_flush(cx));
         Poll::Ready(flushed.map_err(|error| self.connection_failed(&error)))
-    }
-
-    fn finish_hello(&mut self) {
-        self.watch.iter_mut().for_each(|watch| watch.finish_hello(self.socket.get_mut().inner().socket()));
     }
 
     fn has_messages(&self) -> bool {

@@ -14,12 +14,9 @@ use tenure_document::{
     flow::{Reason, Spec, reason::Code, spec::Document},
     id::FlowId,
 };
-use tenure_net::download::Download;
 pub use tenure_net::oauth2::{ROTATION_TIMEOUT, RefreshTokenStore, RotationOutcome, TokenRotation};
+use tenure_net::{download::Download, socket::FeedSocket};
 use tenure_system::keyring::KeySource;
-
-use crate::{gauge::Gauge, world::World};
-use tenure_flow_rules::supervisor::Exit;
 
 pub use self::{
     messages::{MessageContent, MessageSource, SourceMessage},
@@ -111,15 +108,10 @@ pub trait Source: Send {
         false
     }
 
-    /// True if the flow may save reads by leaving data in the socket; see [`tenure_flow_rules::reads`]. A type that
-    /// wraps another source must forward this method.
-    fn may_delay_reads(&self) -> bool {
-        false
-    }
-
-    /// True if such data is in the socket now. A type that wraps another source must forward this method.
-    fn has_delayed_data(&mut self) -> bool {
-        false
+    /// Returns the source's socket, if a poller can watch it in place of the runtime. A type that wraps another source
+    /// must forward this method.
+    fn socket(&mut self) -> Option<&mut FeedSocket> {
+        None
     }
 }
 
@@ -228,12 +220,6 @@ pub trait Opener: Send + Sync {
         None
     }
 
-    /// Runs a flow's pipeline. An opener can run the pipelines of slow feeds together, where their sockets are watched.
-    /// A type that wraps another opener must forward this method.
-    fn run(&self, pipeline: BoxFuture<'static, Exit>, _view: &PipelineView<'_>) -> BoxFuture<'static, Exit> {
-        pipeline
-    }
-
     /// Connects, performs any handshake, and sends the flow's `hello` with `position` filled in. The future is
     /// short-lived, so its memory is freed once the source is open.
     fn open(
@@ -264,14 +250,4 @@ pub trait Opener: Send + Sync {
         let detail = "the codec bytes requires an http source";
         Box::pin(std::future::ready(Err(Reason::new(Code::SourceFailed, detail))))
     }
-}
-
-/// What decides where [`Opener::run`] runs a pipeline.
-pub struct PipelineView<'p> {
-    /// The flow's document.
-    pub spec: &'p Spec,
-    /// The pipeline's counters.
-    pub gauge: &'p Arc<Gauge>,
-    /// The pipeline's clock.
-    pub world: &'p Arc<dyn World>,
 }

@@ -23,6 +23,7 @@ use tenure_document::{
     percent,
 };
 use tenure_net::proxy::Proxy;
+use tenure_net::socket::FeedSocket;
 use tenure_system::secret;
 
 use super::{Chunk, Ending, HeldReplies, MessageSource, Source, SourceReport};
@@ -357,12 +358,8 @@ impl Source for Guarded {
         self.source.needs_polling()
     }
 
-    fn may_delay_reads(&self) -> bool {
-        self.source.may_delay_reads()
-    }
-
-    fn has_delayed_data(&mut self) -> bool {
-        self.source.has_delayed_data()
+    fn socket(&mut self) -> Option<&mut FeedSocket> {
+        self.source.socket()
     }
 }
 

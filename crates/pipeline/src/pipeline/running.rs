@@ -2,7 +2,6 @@
 
 use std::{
     future::poll_fn,
-    sync::atomic::Ordering,
     task::{Context, Poll, ready},
 };
 
@@ -13,40 +12,63 @@ use tenure_connector::{
     stop::Stop,
 };
 use tenure_document::{flow::OnLeaseLoss, moment::Moment};
-use tenure_flow_rules::supervisor::Exit;
+use tenure_flow_rules::{reads::MAX_STEPS_PER_ROUND, supervisor::Exit};
+use tenure_net::socket::FeedSocket;
 
-use super::{Parts, feed::Feed, repair::report_rewritten, writer::Writer};
+use super::{Parts, feed::Feed, repair::report_rewritten, shard::Candidate, writer::Writer};
 
 /// Maximum number of steps that a pipeline takes before it yields to other tasks.
 const MAX_STEPS_PER_POLL: usize = 16;
 
 pub(super) struct Pipeline {
-    parts: Parts,
-    feed: Feed,
+    pub(super) parts: Parts,
+    pub(super) feed: Feed,
     writer: Writer,
     /// Wakes the pipeline's task at a time that is not after its [deadline](Pipeline::deadline).
     alarm: Option<Box<(Moment, BoxFuture<'static, ()>)>>,
 }
 
-/// Runs the pipeline that `start` returns, until it ends.
+/// What a pipeline has done in its turn in the shard.
+pub(super) enum TurnEnd {
+    /// It waits for input, or for this time.
+    Waiting(Option<Moment>),
+    /// It has more to do than a turn allows.
+    Busy,
+    /// It is ending or reconnecting, which its own task does without delay.
+    Interrupted,
+}
+
+/// Runs the pipeline that `start` returns, until it ends. A `candidate` spends its quiet times in its shard.
 pub(super) fn run(
     start: impl Future<Output = Result<Box<Pipeline>, Exit>> + Send,
+    mut candidate: Option<Candidate>,
 ) -> impl Future<Output = Exit> + Send {
     // Box the startup future, so that its memory is freed after startup. Otherwise the flow's future would reserve that
     // memory for its whole life, and a node runs thousands of flows.
     let begun = Box::pin(start);
-    async {
+    async move {
         let mut running = match begun.await {
             Ok(pipeline) => Running(pipeline),
             Err(exit) => return exit,
         };
         loop {
+            let polled = poll_fn(|cx| match running.0.poll(cx) {
+                Poll::Pending if candidate.as_mut().is_some_and(|it| it.may_join(&running.0)) => Poll::Ready(None),
+                polled => polled.map(Some),
+            });
             // Keep the flow's future small while the flow is idle. Boxing the `finish` future and limiting `exit` to
             // this block means that no memory is reserved for either.
             let end = {
-                let pipeline = &mut *running.0;
-                let exit = poll_fn(|cx| pipeline.poll(cx)).await;
-                Box::pin(pipeline.feed.finish(exit, &mut pipeline.writer, &pipeline.parts))
+                let exit = match (polled.await.map(Box::new), &mut candidate) {
+                    (None, Some(candidate)) => {
+                        let exit;
+                        (running, exit) = candidate.stay(running).await;
+                        exit
+                    }
+                    (exit, _) => exit,
+                };
+                let (Some(exit), pipeline) = (exit, &mut *running.0) else { continue };
+                Box::pin(pipeline.feed.finish(*exit, &mut pipeline.writer, &pipeline.parts))
             };
             if let Some(exit) = end.await {
                 return exit;
@@ -60,17 +82,58 @@ impl Pipeline {
         Box::new(Pipeline { parts, feed, writer, alarm: None })
     }
 
+    /// Polls the pipeline in its own task. Only that task is woken by a stop, or by a change of the backlog.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Exit> {
-        self.prefetch();
-        self.parts.stop.watch(cx);
+        self.take_steps(cx).err().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    fn take_steps(&mut self, cx: &mut Context<'_>) -> Result<(), Exit> {
         self.feed.check_backlog(&self.writer, &self.parts);
-        let polled = self.take_steps(cx);
-        let may_run_late = polled.is_pending() && self.writer.ending.is_none() && self.feed.may_delay_reads();
-        self.parts.gauge.may_run_late.store(may_run_late, Ordering::Relaxed);
-        if polled.is_pending() {
-            self.set_alarm(cx);
+        for _ in 0..MAX_STEPS_PER_POLL {
+            self.handle_stop(cx);
+            self.poll_commit(cx)?;
+            if !self.start_write(cx)? && self.read(cx)?.is_pending() {
+                self.set_alarm(cx);
+                return Ok(());
+            }
         }
-        polled
+        // More work may be ready, but yield because other flows share this thread.
+        cx.waker().wake_by_ref();
+        Ok(())
+    }
+
+    /// Polls the pipeline in the shard. Unlike [`Pipeline::poll`], this reads all that has arrived before it starts a
+    /// write, because the rest would have to wait for the next round.
+    pub(super) fn take_turn(&mut self, cx: &mut Context<'_>) -> Result<TurnEnd, Exit> {
+        self.alarm = None;
+        for _ in 0..MAX_STEPS_PER_ROUND {
+            self.poll_commit(cx)?;
+            if self.read(cx)?.is_ready() && self.writer.ending.is_none() {
+                continue;
+            }
+            if !self.is_steady() {
+                return Ok(TurnEnd::Interrupted);
+            }
+            if self.writer.is_full() {
+                break;
+            }
+            if self.start_write(cx)? {
+                if self.writer.is_writing_beside_feed() {
+                    break;
+                }
+                self.poll_commit(cx)?;
+                if !self.writer.is_writing() {
+                    continue;
+                }
+            }
+            return Ok(TurnEnd::Waiting(self.deadline()));
+        }
+        Ok(TurnEnd::Busy)
+    }
+
+    /// True if the pipeline only reads an open connection, and writes its rows.
+    pub(super) fn is_steady(&self) -> bool {
+        self.writer.ending.is_none() && self.feed.state().is_open
     }
 
     /// Returns when the pipeline must take a step, even if nothing wakes it. The sink checks the node's session during
@@ -93,35 +156,20 @@ impl Pipeline {
     }
 
     /// Requests the flow's state in two steps, because the addresses for the second step are in that state.
-    fn prefetch(&self) {
-        let Parts { sink, gauge, stop, grant, .. } = &self.parts;
+    pub(super) fn prefetch(&self) {
+        let Parts { sink, gauge, grant, .. } = &self.parts;
         prefetch(&**sink);
         prefetch(&**gauge);
         prefetch(grant.flow.as_str());
-        stop.prefetch();
         self.writer.prefetch();
         self.feed.prefetch();
         sink.prefetch();
         self.writer.prefetch_for_record();
     }
 
-    fn take_steps(&mut self, cx: &mut Context<'_>) -> Poll<Exit> {
-        for _ in 0..MAX_STEPS_PER_POLL {
-            if let Err(exit) = ready!(self.step(cx)) {
-                return Poll::Ready(exit);
-            }
-        }
-        // More work may be ready, but yield because other flows share this thread.
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    }
-
-    /// Does the most important work that is possible: writing, decoding, ending or reading.
-    fn step(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Exit>> {
-        self.handle_stop();
-        if self.write(cx)? {
-            return Poll::Ready(Ok(()));
-        }
+    /// Does the most important work that is possible besides writing: decoding, ending or reading.
+    #[inline]
+    fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Exit>> {
         if !self.feed.pass_queued(cx, &mut self.writer, &self.parts) {
             if let Some(exit) = self.ended(cx) {
                 return Poll::Ready(Err(exit));
@@ -137,14 +185,20 @@ impl Pipeline {
         Poll::Ready(Ok(()))
     }
 
-    /// Handles the result of the write in flight. Returns true if another write has started, which must be polled
-    /// before the pipeline waits for anything else.
-    fn write(&mut self, cx: &mut Context<'_>) -> Result<bool, Exit> {
+    /// Handles the result of the write in flight.
+    #[inline]
+    fn poll_commit(&mut self, cx: &mut Context<'_>) -> Result<(), Exit> {
         let Pipeline { parts, feed, writer, .. } = self;
         if writer.poll_commit(cx, feed.state(), parts)? {
             feed.committed(writer, parts);
         }
         feed.acknowledge(writer, parts);
+        Ok(())
+    }
+
+    /// Returns true if a write has started, which must be polled before the pipeline waits for anything else.
+    fn start_write(&mut self, cx: &mut Context<'_>) -> Result<bool, Exit> {
+        let Pipeline { parts, feed, writer, .. } = self;
         let state = feed.state();
         writer.hurry(state, parts);
         writer.poll_recovery(cx, state, parts);
@@ -170,8 +224,8 @@ impl Pipeline {
         Ok(true)
     }
 
-    fn handle_stop(&mut self) {
-        let Some(stop) = self.parts.stop.get() else { return };
+    fn handle_stop(&mut self, cx: &Context<'_>) {
+        let Some(stop) = self.parts.stop.watch(cx) else { return };
         self.end(Exit::Stopped);
         if self.parts.sink.begin_stop() || stop == Stop::Drop {
             self.feed.abandon(&mut self.writer, stop == Stop::Drop, &self.parts);
@@ -232,11 +286,12 @@ impl Pipeline {
 }
 
 /// Notifies the feed when the pipeline is dropped.
-struct Running(Box<Pipeline>);
+pub(super) struct Running(pub(super) Box<Pipeline>);
 
 impl Drop for Running {
     fn drop(&mut self) {
         let Pipeline { parts, feed, writer, .. } = &mut *self.0;
+        feed.socket().into_iter().for_each(FeedSocket::leave_poller);
         feed.leave(writer, parts);
     }
 }

@@ -57,15 +57,14 @@ impl Feed {
         let is_early = matches!(feeder.feeding, Feeding::Until(end) if end.since(now) + LAST_REPLY_TIMEOUT > allowed);
         let Some(is_only_reader) = closed else { return };
         let owes_replies = self.connection().is_some_and(|it| it.is_open()) && self.release_replies(writer);
-        let (awaits_search, is_live) = (self.awaits_search(), self.is_live());
+        let awaits_search = self.awaits_search();
         let Some(reader) = &mut self.reader else { return };
         // While the sink delays the stop, no other node can read the feed, so the reader continues until the end.
         let is_needed = awaits_search || reader.appender().is_some_and(|appender| appender.is_delayed(now));
         let is_only_reader = is_only_reader && reader.appender().is_some_and(|appender| !appender.is_replaced());
         // A record after a reconnect would move the position past those that only the second connection has.
         let may_continue = is_only_reader && (parts.spec.continuity.is_none() || reader.is_working());
-        self.is_reading_rest = is_early && is_live && reader.connection.has_delayed_data();
-        if !(may_continue && is_needed || self.is_reading_rest || owes_replies && (is_early || is_needed)) {
+        if !(may_continue && is_needed || owes_replies && (is_early || is_needed)) {
             reader.read_rest_and_close();
         }
     }
@@ -84,7 +83,7 @@ impl Feed {
                 log.abandon();
             }
             FlowLog::Backlog(feeder) => {
-                (feeder.feeding, self.is_reading_rest) = (Feeding::Abandoned, false);
+                feeder.feeding = Feeding::Abandoned;
                 let Some(reader) = self.reader.as_mut().filter(|_| is_urgent && is_closed) else { return };
                 reader.close();
             }
@@ -96,9 +95,7 @@ impl Feed {
     pub(in crate::pipeline) fn poll_stopped(&mut self, cx: &mut Context<'_>, writer: &Writer) -> Poll<()> {
         let is_busy = match &self.log {
             FlowLog::Direct(_) => !writer.is_idle() && self.source().is_some_and(|it| it.held_replies().is_some()),
-            FlowLog::Backlog(feeder) => {
-                feeder.is_feeding() && !feeder.is_at_end || self.awaits_search() || self.is_reading_rest
-            }
+            FlowLog::Backlog(feeder) => feeder.is_feeding() && !feeder.is_at_end || self.awaits_search(),
         };
         if is_busy {
             return Poll::Pending;

@@ -27,6 +27,7 @@ use tenure_document::{
     flow::{Reason, guarantees::sends_position, spec::Sink},
     moment::Moment,
 };
+use tenure_net::socket::FeedSocket;
 
 use self::{
     direct::DirectLog,
@@ -62,8 +63,6 @@ pub(super) struct Feed {
     acknowledges: bool,
     /// Remains true if the source panics, so that it is not polled again.
     is_polling: bool,
-    /// Whether a stop waits for data that was left in the socket to save reads.
-    is_reading_rest: bool,
 }
 
 /// Why a connection has ended, and how, if a source of bytes has ended by itself.
@@ -117,9 +116,10 @@ impl Feed {
         ReaderState { is_open, awaits_commit: !is_connecting || is_awaited, ..ReaderState::default() }
     }
 
-    /// True if the source is open, and [may be read late](tenure_connector::source::Source::may_delay_reads).
-    pub(super) fn may_delay_reads(&self) -> bool {
-        self.reader.as_ref().is_some_and(|reader| reader.connection.may_delay_reads())
+    /// Returns the socket of the current source, if a poller can watch it.
+    #[inline]
+    pub(super) fn socket(&mut self) -> Option<&mut FeedSocket> {
+        self.source()?.socket()
     }
 
     /// Starts to load the feed's state into the processor's caches.

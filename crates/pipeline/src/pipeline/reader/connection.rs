@@ -161,14 +161,6 @@ impl Connection {
         self.source.is_some() && matches!(self.step, Step::Reading | Step::Paused(_))
     }
 
-    pub(in crate::pipeline) fn may_delay_reads(&self) -> bool {
-        self.is_open() && self.source.as_ref().is_some_and(|source| source.may_delay_reads())
-    }
-
-    pub(in crate::pipeline) fn has_delayed_data(&mut self) -> bool {
-        self.is_open() && self.source.as_mut().is_some_and(|source| source.has_delayed_data())
-    }
-
     pub(in crate::pipeline) fn is_waiting(&self) -> bool {
         matches!(self.step, Step::Waiting(_))
     }

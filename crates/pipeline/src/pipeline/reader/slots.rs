@@ -25,6 +25,7 @@ use tenure_flow_rules::{
     backlog::{has_backlog, is_live},
     continuity::{Coverage, ReaderId},
     grant::Grant,
+    reads::may_delay_reads,
 };
 
 use super::{
@@ -35,7 +36,7 @@ use super::{
 };
 use crate::{
     backlog::{Backlogs, HeldBacklog},
-    pipeline::Parts,
+    pipeline::{Parts, Shard},
 };
 
 /// How long a new reader waits for the claim. A successful claim shows that the previous holder has stopped writing.
@@ -49,6 +50,7 @@ pub struct LiveFeeds {
     warm: Arc<Mutex<BTreeMap<FlowId, WarmSlot>>>,
     pub(super) windows: Arc<WindowPool>,
     hook: SharedHook,
+    shard: Option<Shard>,
 }
 
 struct WarmSlot {
@@ -80,13 +82,21 @@ pub struct LiveFeed {
     hook: SharedHook,
     flow: FlowId,
     user: Token,
+    /// Present if the flow may run in this shard.
+    pub(in crate::pipeline) shard: Option<Shard>,
 }
 
 impl LiveFeeds {
     /// Creates a node's table of live feeds.
     pub fn new(backlogs: Backlogs) -> LiveFeeds {
         let windows = WindowPool::new(MAX_WARM_MEMORY_BYTES);
-        LiveFeeds { backlogs, slots: Arc::default(), warm: Arc::default(), windows, hook: Arc::default() }
+        LiveFeeds { backlogs, slots: Arc::default(), warm: Arc::default(), windows, hook: Arc::default(), shard: None }
+    }
+
+    /// Lets the flows whose feeds are slow run in `shard`.
+    #[must_use]
+    pub fn with_shard(self, shard: Shard) -> LiveFeeds {
+        LiveFeeds { shard: Some(shard), ..self }
     }
 
     /// Sets the receiver of the events of all warm readers, and of the ordinary readers of flows with `continuity`.
@@ -106,7 +116,8 @@ impl LiveFeeds {
         let backlog = (is_live || backlogs.waiting(&grant.flow).is_some()).then(|| backlogs.hold(grant));
         let is_needed = slot.is_some() || backlog.is_some();
         let (hook, flow) = (Arc::clone(&self.hook), grant.flow.clone());
-        is_needed.then(|| LiveFeed { backlogs, backlog, slot, is_live, hook, flow, user: grant.token })
+        let shard = self.shard.clone().filter(|_| may_delay_reads(spec));
+        is_needed.then(|| LiveFeed { backlogs, backlog, slot, is_live, hook, flow, user: grant.token, shard })
     }
 
     /// Closes a flow's reader: at once if the flow has no pipeline, and otherwise when that pipeline stops.

@@ -62,7 +62,13 @@ async fn a_node_can_be_started_used_and_stopped_twice_in_one_process() {
     for (seq, expected) in [(1, "1"), (2, "1,2")] {
         let reported = Arc::clone(&fatal_errors);
         let on_fatal_error = Arc::new(move |why: &str| reported.lock().unwrap().push(why.to_owned()));
-        let host = NodeHost { data: Handle::current(), databases: Handle::current(), on_fatal_error, run_trial: None };
+        let host = NodeHost {
+            data: Handle::current(),
+            databases: Handle::current(),
+            shard: Handle::current(),
+            on_fatal_error,
+            run_trial: None,
+        };
         let starting = Box::pin(HostedNode::start(&config, LoadedDocuments::default(), host));
         let node = timeout(TIMEOUT, starting).await.unwrap().unwrap();
         config.api = node.api_address();

@@ -1,9 +1,10 @@
-//! Tests of many slow feeds, whose pipelines share the node's reader thread, with real sockets and SQLite.
+//! Tests of many slow feeds, whose pipelines run in the node's shard, with real sockets and SQLite.
 
 use std::{
     path::Path,
+    pin::pin,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -11,7 +12,7 @@ use std::{
 
 use futures_util::{
     SinkExt as _, StreamExt as _,
-    future::{BoxFuture, join_all},
+    future::{BoxFuture, join_all, select},
 };
 use rusqlite::Connection;
 use serde_json::json;
@@ -26,18 +27,21 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     grant::{Grant, Validity},
+    reads::{MAX_PROMPT_FLOWS, MAX_ROUND_DURATION},
     supervisor::Exit,
 };
 use tenure_pipeline::{
     backlog::{BacklogSettings, Backlogs},
     connectors::{Connectors, Setup},
-    pipeline::LiveFeeds,
+    pipeline::{LiveFeeds, Shard},
 };
 use tenure_sinks::registry::Sinks;
 use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    runtime::Builder,
+    sync::oneshot,
     task::JoinHandle,
 };
 use tokio_tungstenite::{WebSocketStream, tungstenite::Message};
@@ -46,14 +50,21 @@ use crate::support::{eventually, grant, spec, world};
 
 /// More flows than a node reads at once.
 const FLOWS: usize = 40;
+const SHARD_THREAD: &str = "shard";
 
-/// A world that counts how often the reader thread has read the clock.
-struct ObservedWorld(Arc<dyn World>, AtomicU64);
+/// A world that counts how often the shard's thread has read the clock. It can also interrupt a read in the shard.
+struct ObservedWorld(Arc<dyn World>, AtomicU64, Mutex<Option<Box<dyn FnOnce() + Send>>>);
 
 impl World for ObservedWorld {
     fn now(&self) -> Moment {
-        self.1.fetch_add((std::thread::current().name() == Some("tenure-reader")).into(), Ordering::Relaxed);
+        self.1.fetch_add((std::thread::current().name() == Some(SHARD_THREAD)).into(), Ordering::Relaxed);
         self.0.now()
+    }
+
+    fn unix_micros(&self) -> i64 {
+        let interruption = self.2.lock().unwrap().take_if(|_| std::thread::current().name() == Some(SHARD_THREAD));
+        interruption.into_iter().for_each(|interrupt| interrupt());
+        self.0.unix_micros()
     }
 
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
@@ -82,6 +93,8 @@ struct Flow {
 struct Node {
     connectors: Connectors,
     world: Arc<ObservedWorld>,
+    /// Dropping this ends the shard's thread.
+    _running: oneshot::Sender<()>,
 }
 
 impl Node {
@@ -91,12 +104,17 @@ impl Node {
         let (backlogs, spooler) = Backlogs::new(BacklogSettings::default(), world(), &Rng::from_seed(1));
         drop(tokio::spawn(spooler));
         let sinks = Arc::new(Sinks::new("tenure/n/00000001", world()));
-        let world = Arc::new(ObservedWorld(world(), AtomicU64::new(0)));
+        let world = Arc::new(ObservedWorld(world(), AtomicU64::new(0), Mutex::default()));
         let setup = Setup { world: world.clone(), opener: Arc::new(Sources::new(ExecList::default())), sinks };
-        Node { connectors: Connectors::new(setup).with_live_feeds(LiveFeeds::new(backlogs)), world }
+        let ((shard, rounds), (_running, dropped)) = (Shard::new(world.clone(), MAX_PROMPT_FLOWS), oneshot::channel());
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let run = move || drop(runtime.block_on(select(pin!(rounds), dropped)));
+        std::thread::Builder::new().name(SHARD_THREAD.into()).spawn(run).unwrap();
+        let connectors = Connectors::new(setup).with_live_feeds(LiveFeeds::new(backlogs).with_shard(shard));
+        Node { connectors, world, _running }
     }
 
-    /// Starts a flow, which reads a WebSocket if its number is odd. A flow that `is_prompt` never shares the thread.
+    /// Starts a flow, which reads a WebSocket if its number is odd. A flow that `is_prompt` never joins the shard.
     async fn start(&self, file: &Path, number: usize, is_live: bool, is_prompt: bool) -> Flow {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, id) = (listener.local_addr().unwrap(), format!("f{number}"));
@@ -132,7 +150,7 @@ impl Node {
         Flow { grant, socket, stop, gauge, task }
     }
 
-    fn has_used_reader_thread(&self) -> bool {
+    fn has_used_shard(&self) -> bool {
         self.world.1.load(Ordering::Relaxed) > 0
     }
 
@@ -221,7 +239,7 @@ async fn store(feeds: &[Vec<String>], seed: u64, is_one_by_one: bool) -> ([Vec<S
         flow.counters()
     }))
     .await;
-    assert_eq!(node.has_used_reader_thread(), !is_one_by_one);
+    assert_eq!(node.has_used_shard(), !is_one_by_one);
     let tables = [
         "SELECT printf('%s %d %d', flow, seq, price) FROM trades ORDER BY flow, rowid",
         "SELECT printf('%s %s', flow, position) FROM tenure_flow_fence ORDER BY flow",
@@ -255,7 +273,7 @@ async fn a_live_feed_stores_the_records_that_wait_in_its_socket_when_it_stops() 
         }))
         .await;
     }
-    assert!(node.has_used_reader_thread());
+    assert!(node.has_used_shard());
     let last = Vec::from_iter((3..=50).map(|seq| trade(seq, 1)));
     for flow in &mut flows {
         flow.send(&last).await;
@@ -276,7 +294,7 @@ async fn a_websocket_with_many_small_messages_is_not_limited_by_the_rounds() {
     let mut flows = join_all((0..FLOWS).map(|number| node.start(&file, number, true, false))).await;
     let busy = &mut flows[1];
     busy.send(&[trade(1, 1)]).await;
-    eventually("the thread runs a pipeline", || node.has_used_reader_thread()).await;
+    eventually("the thread runs a pipeline", || node.has_used_shard()).await;
     busy.wait_for(1).await;
     // The messages are too few bytes for a flood. The thread reads the clock for each message that it handles.
     let before = node.world.1.load(Ordering::Relaxed);
@@ -304,4 +322,76 @@ async fn the_records_before_a_reset_are_stored_even_if_a_pong_fails() {
     }))
     .await;
     assert_eq!(query(&file, "SELECT printf('%d', count(*)) FROM trades"), [(3 * FLOWS).to_string()]);
+}
+
+/// Starts flows that resume, and waits until the shard reads them.
+async fn flows_in_shard(node: &Node, file: &Path) -> Vec<Flow> {
+    let mut flows = join_all((0..FLOWS).map(|number| node.start(file, 2 * number, false, false))).await;
+    send_to_all(&mut flows, 1).await;
+    join_all(flows.iter().map(|flow| flow.wait_for(1))).await;
+    flows
+}
+
+async fn send_to_all(flows: &mut [Flow], seq: u64) {
+    join_all(flows.iter_mut().map(async |flow| flow.send(&[trade(seq, 1)]).await)).await;
+}
+
+/// Sends records to all flows until the shard has read one of them, and has called `interrupt`. Returns the last number.
+async fn interrupt_shard(node: &Node, flows: &mut [Flow], interrupt: impl FnOnce() + Send + 'static) -> u64 {
+    *node.world.2.lock().unwrap() = Some(Box::new(interrupt));
+    for seq in 2.. {
+        send_to_all(flows, seq).await;
+        let has_read = |flow: &Flow| flow.counters()[1] == seq || flow.task.is_finished();
+        eventually("the records are stored", || flows.iter().all(has_read)).await;
+        if node.world.2.lock().unwrap().is_none() {
+            return seq;
+        }
+    }
+    unreachable!("the range has no end")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_the_shard_ends_only_its_own_flow() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let mut flows = flows_in_shard(&node, &file).await;
+    let last = interrupt_shard(&node, &mut flows, || panic!("a bug in a connector")).await;
+    let (ended, mut others): (Vec<_>, Vec<_>) = flows.into_iter().partition(|flow| flow.task.is_finished());
+    let [ended] = <[Flow; 1]>::try_from(ended).ok().unwrap();
+    assert!(ended.task.await.unwrap_err().is_panic());
+    send_to_all(&mut others, last + 1).await;
+    join_all(others.iter().map(|flow| flow.wait_for(last as usize + 1))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_flows_that_a_long_round_has_not_reached_are_read_by_their_tasks() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let mut flows = flows_in_shard(&node, &file).await;
+    let last = interrupt_shard(&node, &mut flows, || std::thread::sleep(MAX_ROUND_DURATION)).await;
+    assert_eq!(query(&file, "SELECT printf('%d', count(*)) FROM trades"), [(last as usize * FLOWS).to_string()]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_stops_or_is_aborted_while_another_one_blocks_the_shard() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let mut flows = flows_in_shard(&node, &file).await;
+    let (mut stopped, mut aborted) = (flows.pop().unwrap(), flows.pop().unwrap());
+    let ((entered, is_blocked), (release, released)) = (oneshot::channel(), std::sync::mpsc::channel::<()>());
+    let blocking = interrupt_shard(&node, &mut flows, move || drop((entered.send(()), released.recv())));
+    let ending = async {
+        is_blocked.await.unwrap();
+        stopped.send(&[trade(2, 1)]).await;
+        node.stop(&stopped);
+        assert_eq!((&mut stopped.task).await.unwrap(), Exit::Stopped);
+        aborted.task.abort();
+        let Socket::Tcp(stream) = &mut aborted.socket else { panic!("the number of the flow is odd") };
+        assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "the connection is closed");
+        drop(release);
+    };
+    tokio::join!(blocking, ending);
 }
