@@ -230,19 +230,15 @@ impl RowReader {
     }
 
     /// Returns the names of a record's fields, without parsing it. The result can include a few other words.
-    pub(super) fn field_names<'t>(&'t self, text: &'t str) -> Vec<&'t str> {
-        if self.is_json() {
-            let (mut names, mut start) = (Vec::with_capacity(16), 0);
-            for quote in memchr::memchr_iter(b'"', text.as_bytes()) {
-                if text.as_bytes()[quote + 1..].trim_ascii_start().starts_with(b":") {
-                    names.push(&text[start..quote]);
-                }
-                start = quote + 1;
-            }
-            return names;
-        }
-        let header = self.extras.as_ref().and_then(|extras| extras.header_text.as_deref()).unwrap_or_default();
-        header.split(|it: char| !it.is_alphanumeric() && it != '_').collect()
+    pub(super) fn field_names<'t>(&'t self, text: &'t str) -> impl Iterator<Item = &'t str> {
+        // Most colons follow a name, so there are fewer of them than of quotes.
+        let json = if self.is_json() { text } else { "" };
+        let members = memchr::memchr_iter(b':', json.as_bytes()).filter_map(|colon| {
+            let name = json[..colon].trim_ascii_end().strip_suffix('"')?;
+            Some(&name[name.bytes().rposition(|byte| byte == b'"').map_or(0, |quote| quote + 1)..])
+        });
+        let header = self.extras.as_ref().and_then(|extras| extras.header_text.as_deref());
+        members.chain(header.into_iter().flat_map(|text| text.split(|it: char| !it.is_alphanumeric() && it != '_')))
     }
 }
 

@@ -282,17 +282,19 @@ impl SinkWatch {
 
     /// Returns what is known about the missing and the rejected records of a flow that has started.
     pub fn health(&self, id: &FlowId) -> DataHealth {
-        let (loss, waiting, place) = match (self.in_databases.get(id), self.without_database.get(id)) {
-            (Some(flow), _) => (flow.loss, flow.waiting, "not been replayed yet".to_owned()),
+        let (loss, waiting, file) = match (self.in_databases.get(id), self.without_database.get(id)) {
+            (Some(flow), _) => (flow.loss, flow.waiting, None),
             (None, Some(HolderCounts { lost, rejected })) => (
                 Some(KnownLoss { records: lost.map_or(0, |(count, _)| count), has_uncounted: lost.is_some() }),
                 Some(rejected.map_or(0, |(count, _)| count)),
-                format!("not been delivered; see rejected/{id}.ndjson in the node's data directory"),
+                Some(id),
             ),
             (None, None) => return DataHealth::GOOD,
         };
         let rejected = waiting.filter(|count| *count > 0).map(|count| {
             let subject = if count == 1 { "record has" } else { "records have" };
+            let in_file = |id| format!("not been delivered; see rejected/{id}.ndjson in the node's data directory");
+            let place = file.map_or_else(|| "not been replayed yet".to_owned(), in_file);
             Reason::new(Code::RejectedWaiting, format!("{count} rejected {subject} {place}"))
         });
         let problems = loss.and_then(KnownLoss::problem).into_iter().chain(rejected).collect();

@@ -90,15 +90,15 @@ impl ColumnFill {
     /// Notes a row. `nulls` has one item for each column, which is `None` if the row does not go to the column's table.
     /// `names` returns the names of the record's fields, and is called only for some of the first rows.
     #[inline]
-    pub fn note_row<'n>(
+    pub fn note_row<'n, N: IntoIterator<Item = &'n str>>(
         &mut self,
         nulls: impl Iterator<Item = impl Into<Option<bool>>> + Clone,
-        names: impl Fn() -> Vec<&'n str>,
+        names: impl Fn() -> N,
     ) {
-        let hashes = || -> Vec<u16> { names().into_iter().take(MAX_FIELD_NAMES).map(hash).collect() };
+        let hashes = || names().into_iter().take(MAX_FIELD_NAMES).map(hash);
         self.rows += 1;
         if self.rows <= MIN_RUN_ROWS {
-            self.learn(hashes().into_iter());
+            self.learn(hashes());
         }
         if self.columns.is_empty() {
             if nulls.clone().all(|is_null| is_null.into() == Some(false)) {
@@ -122,12 +122,12 @@ impl ColumnFill {
                 } else {
                     let is_new =
                         |name: &u16| self.known_names.len() < MAX_FIELD_NAMES && !self.known_names.contains(name);
-                    Absence::Replaced(hashes().into_iter().filter(is_new).collect())
+                    Absence::Replaced(hashes().filter(is_new).collect())
                 };
             } else if let Absence::Replaced(new) = &mut column.absence
                 && column.run <= MIN_RUN_ROWS
             {
-                let present = hashes();
+                let present = Vec::from_iter(hashes());
                 new.retain(|name| present.contains(name));
             }
         }
@@ -323,7 +323,7 @@ mod tests {
                 let [rare, half, usual] = [1, 50, 99].map(|percent| rng.below(100) < percent);
                 let is_burst = row % (pause + burst) >= pause;
                 let present = [true, rare, half, usual, is_burst, row <= snapshot, is_trade, !is_trade];
-                let names = || NAMES.into_iter().zip(present).filter(|it| it.1).map(|it| it.0).collect();
+                let names = || NAMES.into_iter().zip(present).filter(|it| it.1).map(|it| it.0);
                 fill.note_row(present.into_iter().map(|it| !it), names);
                 fill.check(now);
                 assert!(fill.emptied().is_empty() && fill.never_filled().is_none(), "seed {seed}, row {row}");

@@ -37,6 +37,9 @@ use crate::status::{FlowReport, Rates};
 /// Minimum time over which a rate is measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_millis(500);
 
+/// A write that has not lasted this long is no reason to look for problems. A slow feed's result takes a round.
+const USUAL_WRITE_DURATION: Duration = Duration::from_millis(250);
+
 /// The detectors of problems that all flows of a node share.
 #[derive(Clone, Copy)]
 pub(super) struct Detectors<'a> {
@@ -178,8 +181,23 @@ impl Tracked {
     }
 
     /// Collects the flow's problems from all detectors. Problems of the same rank stay in the order of this function.
-    fn detect(&self, now: Moment, flow: &FlowId, Detectors { node, backlogs, sinks }: Detectors<'_>) -> ProblemSet {
-        let Some(local) = node.flows.get(flow) else { return ProblemSet::default() };
+    fn detect(&self, now: Moment, flow: &FlowId, detectors: Detectors<'_>) -> ProblemSet {
+        let Some(local) = detectors.node.flows.get(flow) else { return ProblemSet::default() };
+        self.detect_in(now, (flow, local), &self.health(detectors), detectors)
+    }
+
+    fn health(&self, detectors: Detectors<'_>) -> DataHealth {
+        detectors.sinks.map_or(DataHealth::GOOD, |sinks| sinks.health(&self.noted))
+    }
+
+    fn detect_in(
+        &self,
+        now: Moment,
+        (flow, local): (&FlowId, &Local),
+        health: &DataHealth,
+        detectors: Detectors<'_>,
+    ) -> ProblemSet {
+        let Detectors { node, backlogs, .. } = detectors;
         let gauge = self.gauge.as_deref();
         let stage = holder_stage(local, gauge);
         let mut found = self.vitals(now, local).map(|vitals| vitals.problems()).unwrap_or_default();
@@ -192,9 +210,7 @@ impl Tracked {
         if let Some(backlog) = backlogs.of_flow(flow) {
             backlog.amend(&mut found, stage, local.last_error.as_ref());
         }
-        if let Some(sinks) = sinks {
-            found.add(sinks.health(&self.noted).counted());
-        }
+        found.add(health.counted());
         found.follow(&self.problems, now.since(self.reported_at));
         found
     }
@@ -226,9 +242,10 @@ impl Tracked {
     /// Returns true if the flow's source is open, and no condition holds that becomes a problem by lasting too long.
     fn is_running_normally(&self, now: Moment) -> bool {
         let (Some(gauge), Some(open)) = (&self.gauge, self.open) else { return false };
-        let timers = [&gauge.writing, &gauge.slow, &gauge.repeating, &gauge.incomplete_record];
+        let timers = [&gauge.slow, &gauge.repeating, &gauge.incomplete_record];
         let silent = now.since(gauge.silent_since().max(open.silent_since));
         timers.iter().all(|timer| timer.elapsed(now).is_none())
+            && gauge.writing.elapsed(now).is_none_or(|lasted| lasted < USUAL_WRITE_DURATION)
             && open.freshness.is_none_or(|limit| silent < limit)
             && gauge.loss(now).is_none()
     }
@@ -283,7 +300,8 @@ impl Tracked {
     pub(super) fn report(&self, now: Moment, flow: &FlowId, detectors: Detectors<'_>) -> Option<FlowReport> {
         let local = detectors.node.flows.get(flow)?;
         let (token, gauge) = (local.token()?, self.gauge.as_deref());
-        let (stage, problems) = (holder_stage(local, gauge), self.detect(now, flow, detectors));
+        let (stage, health) = (holder_stage(local, gauge), self.health(detectors));
+        let problems = self.detect_in(now, (flow, local), &health, detectors);
         let reason = problems.reason();
         // Clients hide a last error that equals the reason, to which a backlog may have added a note.
         let is_last_error = stage != HolderStage::Running && local.reason.is_some() && local.reason == local.last_error;
@@ -304,7 +322,7 @@ impl Tracked {
             drift: findings.drift,
             unfilled_columns: ColumnSet(gauge.map_or(0, |gauge| gauge.unfilled_columns.load(Ordering::Relaxed))),
             sparse_columns: ColumnSet(gauge.map_or(0, |gauge| gauge.sparse_columns.load(Ordering::Relaxed))),
-            ..detectors.sinks.map_or(DataHealth::GOOD, |sinks| sinks.health(&self.noted))
+            ..health
         };
         Some(FlowReport {
             flow: flow.clone(),

@@ -225,10 +225,16 @@ impl Intake {
         self.waiting() == 0 && self.pending.position.is_some()
     }
 
+    #[inline]
     pub(super) fn is_full(&self) -> bool {
         if self.share.is_for_files {
             return self.is_file_full;
         }
+        let is_empty = self.pending.rows.weight() + self.other_bytes == 0 && self.pending.rejected.is_empty();
+        !is_empty && self.has_reached_limit()
+    }
+
+    fn has_reached_limit(&self) -> bool {
         let waiting = self.waiting();
         waiting >= self.window_records()
             || self.weight() >= self.window_bytes()

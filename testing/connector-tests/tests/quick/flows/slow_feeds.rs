@@ -382,7 +382,7 @@ async fn a_flow_stops_or_is_aborted_while_another_one_blocks_the_shard() {
     let mut flows = flows_in_shard(&node, &file).await;
     let (mut stopped, mut aborted) = (flows.pop().unwrap(), flows.pop().unwrap());
     let ((entered, is_blocked), (release, released)) = (oneshot::channel(), std::sync::mpsc::channel::<()>());
-    let blocking = interrupt_shard(&node, &mut flows, move || drop((entered.send(()), released.recv())));
+    let blocking = interrupt_shard(&node, &mut flows, move || _ = (entered.send(()), released.recv()));
     let ending = async {
         is_blocked.await.unwrap();
         stopped.send(&[trade(2, 1)]).await;
