@@ -152,7 +152,9 @@ impl Rows {
     /// Returns the number of rows.
     #[inline]
     pub fn len(&self) -> usize {
-        self.size().cells / self.width.max(1) as usize
+        // A division takes as long as dozens of other instructions, and most batches have at most one row.
+        let (cells, width) = (self.size().cells, self.width.max(1) as usize);
+        if cells <= width { usize::from(cells == width) } else { cells / width }
     }
 
     /// Returns true if there are no rows.

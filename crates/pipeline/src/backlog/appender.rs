@@ -229,6 +229,7 @@ impl Appender {
         batch: Option<(u64, BatchCounts)>,
     ) -> Option<Bookmark> {
         let mut flow = self.backlog.flow.lock();
+        flow.is_bypassed = false;
         let state = flow.stretch(self.key)?.change();
         let position =
             ScopedPosition { scope: scope_of(grant.origin, spec), text: position.cloned().unwrap_or_default().0 };

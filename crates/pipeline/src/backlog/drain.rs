@@ -286,6 +286,14 @@ impl Drain {
         is_unused == Some(true)
     }
 
+    /// Spares the spooler from examining an unused backlog, until entries are added to it.
+    pub(crate) fn begin_bypass(&self) {
+        self.with(|flow| {
+            flow.is_bypassed = flow.stretches.len() == 1 && !flow.has_recent_drop(self.node().0.world.now());
+            Some(())
+        });
+    }
+
     /// Notes the writes that have bypassed the backlog. `seq` is the last one that is committed.
     pub(crate) fn note_direct_writes(
         &self,

@@ -37,6 +37,8 @@ pub(super) struct FlowBacklog {
     pub(super) last_commit: Option<Moment>,
     /// Whether a writer has ended during a write since the last commit.
     pub(super) has_failed_write: bool,
+    /// Whether the flow is read directly, and nothing has been added to the backlog since it was unused.
+    pub(super) is_bypassed: bool,
     pub(super) dropped: u64,
     pub(super) last_drop: Option<Moment>,
     pub(super) growth: Growth,
@@ -90,6 +92,7 @@ impl FlowBacklog {
             writer: None,
             last_commit: None,
             has_failed_write: false,
+            is_bypassed: false,
             dropped: 0,
             last_drop: None,
             growth: Growth::default(),
@@ -102,6 +105,7 @@ impl FlowBacklog {
     }
 
     pub(super) fn insert(&mut self, stretch: Stretch) {
+        self.is_bypassed = false;
         self.stretches.insert(self.stretches.partition_point(|known| known.key < stretch.key), stretch);
         self.update_inherited_stretches();
         self.wake_writer();

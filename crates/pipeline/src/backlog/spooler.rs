@@ -108,6 +108,9 @@ impl Spooler {
         node.flows.lock().retain(|id, shared| {
             let is_shared = Arc::strong_count(shared) > 1;
             let mut flow = shared.lock();
+            if flow.is_bypassed {
+                return true;
+            }
             if flow.stretches.iter().any(|it| it.is_requested()) && node.direct.lock().contains(id) {
                 flow.discard_late_stretches();
             }

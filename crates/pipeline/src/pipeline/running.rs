@@ -2,7 +2,7 @@
 
 use std::{
     future::poll_fn,
-    task::{Context, Poll, ready},
+    task::{Context, Poll, Waker, ready},
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
@@ -30,7 +30,7 @@ pub(super) struct Pipeline {
 
 /// What a pipeline has done in its turn in the shard.
 pub(super) enum TurnEnd {
-    /// It waits for input, or for this time.
+    /// It waits for input, or for the first round after this time.
     Waiting(Option<Moment>),
     /// It has more to do than a turn allows.
     Busy,
@@ -103,30 +103,38 @@ impl Pipeline {
     }
 
     /// Polls the pipeline in the shard. Unlike [`Pipeline::poll`], this reads all that has arrived before it starts a
-    /// write, because the rest would have to wait for the next round.
-    pub(super) fn take_turn(&mut self, cx: &mut Context<'_>) -> Result<TurnEnd, Exit> {
+    /// write, because the rest would have to wait for the next round. `has_news` is false if nothing has woken the flow.
+    pub(super) fn take_turn(&mut self, cx: &mut Context<'_>, has_news: bool) -> Result<TurnEnd, Exit> {
+        // A write is checked in every round, so its result need not wake the flow.
+        let unwoken = &mut Context::from_waker(Waker::noop());
         self.alarm = None;
+        self.poll_commit(unwoken)?;
+        let may_read = has_news || self.session_expired();
         for _ in 0..MAX_STEPS_PER_ROUND {
-            self.poll_commit(cx)?;
-            if self.read(cx)?.is_ready() && self.writer.ending.is_none() {
-                continue;
-            }
-            if !self.is_steady() {
+            let has_read = (may_read || !self.feed.is_caught_up()) && self.read(cx)?.is_ready();
+            if self.writer.ending.is_some() || !has_read && !self.is_steady() {
                 return Ok(TurnEnd::Interrupted);
             }
-            if self.writer.is_full() {
-                break;
-            }
-            if self.start_write(cx)? {
+            if !has_read {
+                if self.writer.is_full() {
+                    break;
+                }
+                self.start_write(cx)?;
                 if self.writer.is_writing_beside_feed() {
                     break;
                 }
-                self.poll_commit(cx)?;
-                if !self.writer.is_writing() {
-                    continue;
+                // The next entries of a backlog may have waited for that step.
+                if self.feed.is_caught_up() || self.read(cx)?.is_pending() {
+                    return Ok(TurnEnd::Waiting(if self.writer.is_writing() {
+                        Some(Moment(0))
+                    } else {
+                        self.deadline()
+                    }));
                 }
             }
-            return Ok(TurnEnd::Waiting(self.deadline()));
+            if !self.feed.is_caught_up() {
+                self.poll_commit(unwoken)?;
+            }
         }
         Ok(TurnEnd::Busy)
     }
@@ -155,16 +163,23 @@ impl Pipeline {
         }
     }
 
-    /// Requests the flow's state in two steps, because the addresses for the second step are in that state.
+    /// Starts to load the state that every turn needs into the processor's caches.
+    #[inline]
     pub(super) fn prefetch(&self) {
-        let Parts { sink, gauge, grant, .. } = &self.parts;
-        prefetch(&**sink);
-        prefetch(&**gauge);
-        prefetch(grant.flow.as_str());
+        prefetch(&*self.parts.sink);
+        prefetch(&*self.parts.gauge);
         self.writer.prefetch();
         self.feed.prefetch();
-        sink.prefetch();
-        self.writer.prefetch_for_record();
+    }
+
+    /// Loads the state whose addresses [`Pipeline::prefetch`] has loaded. Only a flow that `has_news` decodes records.
+    #[inline]
+    pub(super) fn prefetch_rest(&self, has_news: bool) {
+        self.parts.sink.prefetch();
+        self.feed.prefetch_rest();
+        if has_news {
+            self.writer.prefetch_for_record();
+        }
     }
 
     /// Does the most important work that is possible besides writing: decoding, ending or reading.

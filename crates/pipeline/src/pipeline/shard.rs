@@ -85,7 +85,8 @@ struct Place {
     waker: Waker,
     /// When the flow needs its next turn.
     due: Moment,
-    socket: Readiness,
+    /// Present if the socket has changed, or anything else has woken the flow.
+    news: Option<Readiness>,
 }
 
 /// A running flow that may join the shard.
@@ -148,10 +149,10 @@ impl ShardState {
         places.resize_with(inbox.indexes, || None);
         for seat in inbox.joined.drain(..) {
             let (index, waker) = (seat.index, Waker::from(Arc::clone(&seat)));
-            places[index] = Some(Place { seat, waker, due: now, socket: Readiness::Empty });
+            places[index] = Some(Place { seat, waker, due: now, news: None });
         }
         for (index, readiness) in inbox.woken.drain(..).map(|index| (index, Readiness::Empty)).chain(changed) {
-            places[index].iter_mut().for_each(|place| (place.due, place.socket) = (now, readiness.max(place.socket)));
+            places[index].iter_mut().for_each(|place| (place.due, place.news) = (now, place.news.max(Some(readiness))));
         }
         drop(inbox);
         turns.clear();
@@ -161,13 +162,14 @@ impl ShardState {
     fn take_turns(&self, world: &dyn World, began: Moment, places: &mut [Option<Place>], turns: &[usize]) {
         for (turn, index) in turns.iter().enumerate() {
             // Each step needs the addresses that the previous one has loaded.
-            let later = |turns_ahead: usize| Some(&*places[*turns.get(turn + turns_ahead)?].as_ref()?.seat);
-            later(3).into_iter().for_each(prefetch);
-            later(2).into_iter().for_each(|seat| seat.peek(prefetch));
-            later(1).into_iter().for_each(|seat| seat.peek(Pipeline::prefetch));
+            let later = |turns_ahead: usize| places[*turns.get(turn + turns_ahead)?].as_ref();
+            later(4).into_iter().for_each(|place| prefetch(&*place.seat));
+            later(3).into_iter().for_each(|place| place.seat.peek(prefetch));
+            later(2).into_iter().for_each(|place| place.seat.peek(Pipeline::prefetch));
+            later(1).into_iter().for_each(|place| place.seat.peek(|flow| flow.prefetch_rest(place.news.is_some())));
             let (Some(place), now) = (&mut places[*index], world.now()) else { continue };
-            let socket = mem::replace(&mut place.socket, Readiness::Empty);
-            if let Some(due) = place.seat.take_turn(&place.waker, socket, now, now.since(began) >= MAX_ROUND_DURATION) {
+            let news = place.news.take();
+            if let Some(due) = place.seat.take_turn(&place.waker, news, now, now.since(began) >= MAX_ROUND_DURATION) {
                 place.due = due;
             } else {
                 places[*index] = None;
@@ -186,16 +188,16 @@ impl Seat {
     }
 
     /// Returns when the flow needs its next turn, or `None` if it has left.
-    fn take_turn(&self, waker: &Waker, socket: Readiness, now: Moment, is_too_late: bool) -> Option<Moment> {
+    fn take_turn(&self, waker: &Waker, news: Option<Readiness>, now: Moment, is_too_late: bool) -> Option<Moment> {
         // A swap, unlike a store, makes the writes of every earlier waker visible to the turn.
-        self.is_woken.swap(false, Ordering::AcqRel);
+        let has_news = self.is_woken.swap(false, Ordering::AcqRel) || news.is_some();
         let mut stay = self.stay.lock();
         let Stay::Present { flow: Running(pipeline), choice, .. } = &mut *stay else { return None };
         let turn = || {
-            if socket != Readiness::Empty {
-                pipeline.feed.socket().into_iter().for_each(|it| it.note(socket));
+            if let Some(readiness) = news {
+                pipeline.feed.socket().into_iter().for_each(|socket| socket.note(readiness));
             }
-            if is_too_late { Ok(TurnEnd::Busy) } else { pipeline.take_turn(&mut Context::from_waker(waker)) }
+            if is_too_late { Ok(TurnEnd::Busy) } else { pipeline.take_turn(&mut Context::from_waker(waker), has_news) }
         };
         let end = catch_unwind(AssertUnwindSafe(turn));
         match end {
@@ -268,7 +270,7 @@ impl Candidate {
             flow.0.feed.socket().into_iter().for_each(|socket| socket.watch_with(poller, index));
         }
         // Until its first turn, everything that the flow waits for would wake its task.
-        seat.take_turn(&Waker::from(Arc::clone(&seat)), Readiness::Empty, now, false);
+        seat.take_turn(&Waker::from(Arc::clone(&seat)), Some(Readiness::Empty), now, false);
         Reservation(seat)
     }
 }

@@ -4,6 +4,7 @@
 
 use tenure_codec::{
     decoder::{ConnectionContext, Decoded, FrameEvidence, FrameSplitter, MIN_RUN_BYTES, PlainLines},
+    prefetch::prefetch,
     record::Position,
 };
 use tenure_connector::source::{Chunk, End};
@@ -87,6 +88,12 @@ impl DirectLog {
             live.map(|(feeder, evidence)| Bypass { feeder, evidence, counts: BatchCounts::default(), committed: None });
         let kept = KeptEntries { start, in_flight: None, arrived: None, share: parts.memory.share(), live };
         DirectLog { kept: Some(Box::new(kept)), ..DirectLog::default() }
+    }
+
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        self.kept.as_deref().into_iter().for_each(prefetch);
+        prefetch(&self.entries[..self.entries.len().min(1)]);
     }
 
     /// Returns the idle feeder of a live feed.

@@ -122,11 +122,26 @@ impl Feed {
         self.source()?.socket()
     }
 
+    /// True if the feed is read directly, and the writer has all of its entries.
+    #[inline]
+    pub(super) fn is_caught_up(&self) -> bool {
+        matches!(&self.log, FlowLog::Direct(log) if log.is_decoded())
+    }
+
     /// Starts to load the feed's state into the processor's caches.
+    #[inline]
     pub(super) fn prefetch(&self) {
-        let Some(reader) = self.reader.as_deref() else { return };
-        prefetch(reader);
-        reader.connection.source.as_deref().into_iter().for_each(prefetch);
+        self.reader.as_deref().into_iter().for_each(prefetch);
+        match &self.log {
+            FlowLog::Direct(log) => log.prefetch(),
+            FlowLog::Backlog(feeder) => prefetch(&**feeder),
+        }
+    }
+
+    /// Loads the state whose address [`Feed::prefetch`] has loaded.
+    #[inline]
+    pub(super) fn prefetch_rest(&self) {
+        self.reader.iter().filter_map(|reader| reader.connection.source.as_deref()).for_each(prefetch);
     }
 
     /// Returns when the pipeline must take a step, even if nothing wakes it.
@@ -158,6 +173,7 @@ impl Feed {
             && let Some(evidence) = feeder.evidence_for_direct()
             && let FlowLog::Backlog(feeder) = std::mem::take(&mut self.log)
         {
+            feeder.drain.begin_bypass();
             self.log = FlowLog::Direct(DirectLog::keeping(Some((feeder, evidence)), writer, parts));
         }
     }

@@ -207,9 +207,7 @@ impl Writer {
     }
 
     pub(super) fn prefetch_for_record(&self) {
-        if !self.is_writing() {
-            self.intake.decoder.prefetch_for_record();
-        }
+        self.intake.decoder.prefetch_for_record();
     }
 
     /// Returns the position that the sink has.
