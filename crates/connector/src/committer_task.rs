@@ -170,7 +170,7 @@ impl<P: Payload> Group<P> {
     /// Submits one flow's batch at once.
     pub fn write(&self, permit: Permit<'_>, seq: u64, target: Target, load: P) -> PendingWrite {
         let (&Grant { ref flow, token, holder, origin, .. }, until) = (permit.grant, permit.until.cloned());
-        // The task must see a strict flow's deadline at once, even if the batch itself may wait.
+        // The task must see a strict flow's deadline without delay, even if the batch itself may wait.
         let is_urgent = !load.may_wait() || until.is_some();
         let is_in_round = ROUND.with_borrow_mut(|round| {
             let Some(round) = round else { return false };

@@ -220,21 +220,22 @@ impl Appender {
         self.add(new, now, false);
     }
 
-    /// Notes the context and the position at the end of the stretch, and returns that end. If the stretch has entries,
-    /// they were submitted as the `batch` with this number and these counts.
+    /// Notes the context and the position at the end of the stretch, and returns that end. If there is a `batch`, the end
+    /// is that of its blocks, which are added next. They were submitted with this number and these counts.
     pub(crate) fn mark(
         &self,
         (grant, spec): (&Grant, &Spec),
         (context, position, arrived): (ConnectionContext, Option<&Position>, i64),
-        batch: Option<(u64, BatchCounts)>,
+        batch: Option<(u64, BatchCounts, &[Appending])>,
     ) -> Option<Bookmark> {
         let mut flow = self.backlog.flow.lock();
         flow.is_bypassed = false;
         let state = flow.stretch(self.key)?.change();
         let position =
             ScopedPosition { scope: scope_of(grant.origin, spec), text: position.cloned().unwrap_or_default().0 };
-        let end = Bookmark { offset: state.end, arrived, context, position: Some(position) };
-        if let Some((seq, counts)) = batch {
+        let offset = batch.iter().flat_map(|it| it.2).fold(state.end, |end, it| end.plus(it.entries.len(), it.records));
+        let end = Bookmark { offset, arrived, context, position: Some(position) };
+        if let Some((seq, counts, _)) = batch {
             let write = UnconfirmedWrite { token: grant.token, seq, database: database_of(spec).unwrap_or_default() };
             state.submitted = Some(Submitted { write, through: end.clone(), counts });
         } else {

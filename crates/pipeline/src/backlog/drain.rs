@@ -299,12 +299,15 @@ impl Drain {
         &self,
         seq: u64,
         first: Option<&Position>,
-        committed: Option<Moment>,
+        committed: Option<(Moment, Duration)>,
         writing_since: Option<Moment>,
     ) {
         self.with(|flow| {
-            (flow.writer.as_mut()?.writing_since, flow.last_commit) = (writing_since, committed.or(flow.last_commit));
-            flow.has_failed_write &= committed.is_none();
+            flow.writer.as_mut()?.writing_since = writing_since;
+            if let Some((at, queued_for)) = committed {
+                flow.writer.as_mut()?.queued_for = queued_for;
+                (flow.last_commit, flow.has_failed_write) = (Some(at), false);
+            }
             let holding = flow.holding.as_mut()?;
             holding.last_batch = Some((self.claim.token, seq));
             holding.first_position = holding.first_position.take().or_else(|| first.cloned());

@@ -59,7 +59,7 @@ pub(super) struct Holding {
     pub(super) first_position: Option<Position>,
     /// The end of the latest stretch of an earlier holder that was stored.
     pub(super) inherited: Option<Box<(Token, Bookmark)>>,
-    /// The token of the latest claim, and the sequence number of the sink's last batch.
+    /// The token of the latest claim, and the sequence number of the sink's last batch before any bypass.
     pub(super) last_batch: Option<(Token, u64)>,
     pub(super) awaited: Option<Box<Awaited>>,
     /// The released records of earlier holders that the gap ledger has not received yet.

@@ -7,9 +7,10 @@
 //!                             spooler <--> spool
 //! ```
 //!
-//! A flow whose sink keeps up bypasses its backlog. Otherwise, entries stay in the backlog until they are committed, so a failed writer loses nothing. Before a batch is written, its
-//! sequence number and its last entry are noted in the backlog. If the spool has a copy of the entries, the write waits
-//! until that note is durable. The next claim then shows whether the batch was stored, without help from the sink.
+//! A flow whose sink keeps up bypasses its backlog. Otherwise, entries stay in the backlog until they are committed, so a
+//! failed writer loses nothing. Before a batch is written, its sequence number and its last entry are noted in the
+//! backlog. If the spool has a copy of the entries, the write waits until that note is durable. The next claim then shows
+//! whether the batch was stored, without help from the sink.
 
 mod appender;
 mod block_index;

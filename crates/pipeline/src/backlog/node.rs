@@ -138,7 +138,7 @@ impl Backlogs {
         Arc::clone(&self.0.status.lock())
     }
 
-    /// Returns the current size of everything that this node has read for a flow and not stored, if there is anything.
+    /// Returns the current size of a flow's backlog, unless it is empty. A pipeline that ends leaves all its entries there.
     pub fn waiting(&self, flow: &FlowId) -> Option<BacklogStatus> {
         let (flow, world) = (self.known(flow)?, &self.0.world);
         let flow = flow.lock();

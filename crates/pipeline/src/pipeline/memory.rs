@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -20,6 +20,8 @@ use super::carry_over::CarryOvers;
 /// memory use. Each flow also has a much smaller limit of its own, so this total only matters when many flows wait for
 /// one database.
 pub const MAX_BUFFERED_BYTES: usize = 256 * 1024 * 1024;
+/// Maximum memory for the large copies that feeds which resume keep of their uncommitted entries.
+const MAX_COPIES_BYTES: usize = 64 * 1024 * 1024;
 
 /// Tracks the memory used by a node's buffered records. Clones share the same budget.
 #[derive(Clone, Debug)]
@@ -33,6 +35,7 @@ struct SharedBudget {
     file_flows: AtomicUsize,
     /// For each flow whose last batch failed, the batch size with which it restarts.
     windows: Mutex<HashMap<FlowId, FirstWindow>>,
+    copies: OnceLock<MemoryBudget>,
     carry_overs: CarryOvers,
     commits: Arc<Commits>,
 }
@@ -92,6 +95,11 @@ impl MemoryBudget {
     /// Creates one flow's share of the budget, initially zero bytes.
     pub fn share(&self) -> Share {
         Share { memory: self.clone(), held: 0, is_for_files: false }
+    }
+
+    /// Creates a share of the separate budget for copies. A stalled sink fills this one just when the copies are needed.
+    pub(super) fn copy_share(&self) -> Share {
+        self.0.copies.get_or_init(|| MemoryBudget::of(MAX_COPIES_BYTES)).share()
     }
 
     /// Creates the share of a flow whose batches become files.

@@ -28,6 +28,12 @@ pub(super) struct Pipeline {
     alarm: Option<Box<(Moment, BoxFuture<'static, ()>)>>,
 }
 
+/// Why a pipeline in its own task has stopped taking steps.
+enum Paused {
+    Waiting,
+    Yielding,
+}
+
 /// What a pipeline has done in its turn in the shard.
 pub(super) enum TurnEnd {
     /// It waits for input, or for the first round after this time.
@@ -53,8 +59,11 @@ pub(super) fn run(
         };
         loop {
             let polled = poll_fn(|cx| match running.0.poll(cx) {
-                Poll::Pending if candidate.as_mut().is_some_and(|it| it.may_join(&running.0)) => Poll::Ready(None),
-                polled => polled.map(Some),
+                Ok(Paused::Waiting) if candidate.as_mut().is_some_and(|it| it.may_join(&running.0)) => {
+                    Poll::Ready(None)
+                }
+                Ok(Paused::Waiting | Paused::Yielding) => Poll::Pending,
+                Err(exit) => Poll::Ready(Some(exit)),
             });
             // Keep the flow's future small while the flow is idle. Boxing the `finish` future and limiting `exit` to
             // this block means that no memory is reserved for either.
@@ -83,23 +92,19 @@ impl Pipeline {
     }
 
     /// Polls the pipeline in its own task. Only that task is woken by a stop, or by a change of the backlog.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Exit> {
-        self.take_steps(cx).err().map_or(Poll::Pending, Poll::Ready)
-    }
-
-    fn take_steps(&mut self, cx: &mut Context<'_>) -> Result<(), Exit> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Result<Paused, Exit> {
         self.feed.check_backlog(&self.writer, &self.parts);
         for _ in 0..MAX_STEPS_PER_POLL {
             self.handle_stop(cx);
             self.poll_commit(cx)?;
             if !self.start_write(cx)? && self.read(cx)?.is_pending() {
                 self.set_alarm(cx);
-                return Ok(());
+                return Ok(Paused::Waiting);
             }
         }
         // More work may be ready, but yield because other flows share this thread.
         cx.waker().wake_by_ref();
-        Ok(())
+        Ok(Paused::Yielding)
     }
 
     /// Polls the pipeline in the shard. Unlike [`Pipeline::poll`], this reads all that has arrived before it starts a
@@ -119,9 +124,11 @@ impl Pipeline {
                 if self.writer.is_full() {
                     break;
                 }
-                self.start_write(cx)?;
-                if self.writer.is_writing_beside_feed() {
-                    break;
+                if self.start_write(cx)? {
+                    if self.writer.is_writing_beside_feed() {
+                        break;
+                    }
+                    self.poll_commit(unwoken)?;
                 }
                 // The next entries of a backlog may have waited for that step.
                 if self.feed.is_caught_up() || self.read(cx)?.is_pending() {
@@ -283,7 +290,7 @@ impl Pipeline {
     pub(super) async fn catch_up(&mut self) -> Result<bool, Exit> {
         let (seq, precedes_gap) = (self.writer.seq, self.feed.precedes_gap());
         self.writer.ending = Some(Box::new(Exit::Finished));
-        let exit = poll_fn(|cx| self.poll(cx)).await;
+        let exit = poll_fn(|cx| self.poll(cx).err().map_or(Poll::Pending, Poll::Ready)).await;
         let Pipeline { parts, feed, writer, .. } = self;
         if precedes_gap && writer.seq > seq {
             report_rewritten(parts, writer.position());

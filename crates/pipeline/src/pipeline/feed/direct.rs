@@ -2,6 +2,8 @@
 //!
 //! If the flow has a backlog, the log keeps the entries until they are committed, so that they can still move there.
 
+use std::time::Duration;
+
 use tenure_codec::{
     decoder::{ConnectionContext, Decoded, FrameEvidence, FrameSplitter, MIN_RUN_BYTES, PlainLines},
     prefetch::prefetch,
@@ -20,7 +22,7 @@ use crate::{
 
 /// Maximum size of the copy of one batch's entries. Without that copy, the flow disconnects if the write fails.
 const MAX_COPY_BYTES: usize = 8 * 1024 * 1024;
-/// A copy up to this size needs no share of the node's memory. A live feed with more entries uses its backlog.
+/// A copy up to this size needs no share of the node's memory for copies. A live feed with more entries uses its backlog.
 const MAX_SMALL_COPY_BYTES: usize = 64 * 1024;
 /// Maximum size of the buffer that a flow keeps for its next entries.
 const MAX_REUSED_BYTES: usize = 256;
@@ -56,6 +58,7 @@ struct LogMark {
 struct EntriesInFlight {
     /// The index in the log at which they end, and the state there.
     end: (usize, LogMark),
+    seq: u64,
     position: Option<Position>,
     counts: BatchCounts,
 }
@@ -66,8 +69,8 @@ struct Bypass {
     evidence: FrameEvidence,
     /// The repeated and filtered records of the next batch. They count once their entries cannot be decoded again.
     counts: BatchCounts,
-    /// When the latest committed write started.
-    committed: Option<Moment>,
+    /// When the latest write was committed, and for how long later entries may have waited for that.
+    committed: Option<(Moment, Duration)>,
 }
 
 impl KeptEntries {
@@ -83,10 +86,11 @@ impl KeptEntries {
 impl DirectLog {
     /// Creates the log of a flow that has a backlog. A live feed also passes its idle feeder, and what holds for its frames.
     pub(super) fn keeping(live: Option<(Box<Feeder>, FrameEvidence)>, writer: &Writer, parts: &Parts) -> DirectLog {
-        let start = Some(LogMark { context: writer.context(), arrived: None });
+        let arrived = live.as_ref().and_then(|(feeder, _)| feeder.arrived());
+        let start = Some(LogMark { context: writer.context(), arrived });
         let live =
             live.map(|(feeder, evidence)| Bypass { feeder, evidence, counts: BatchCounts::default(), committed: None });
-        let kept = KeptEntries { start, in_flight: None, arrived: None, share: parts.memory.share(), live };
+        let kept = KeptEntries { start, in_flight: None, arrived, share: parts.memory.copy_share(), live };
         DirectLog { kept: Some(Box::new(kept)), ..DirectLog::default() }
     }
 
@@ -225,9 +229,9 @@ impl DirectLog {
         if let Some(kept) = self.kept.as_deref_mut() {
             let of_next_batch = self.next - kept.in_flight.as_ref().map_or(0, |it| it.end.0);
             let is_small = self.next <= MAX_SMALL_COPY_BYTES;
-            let has_room = is_small || of_next_batch <= MAX_COPY_BYTES && kept.share.may_read_ahead();
+            let has_room = is_small || of_next_batch <= MAX_COPY_BYTES && !kept.share.is_exhausted();
             if has_room && (kept.start.is_some() || kept.in_flight.is_some()) {
-                return kept.share.set(if is_small { 0 } else { self.next });
+                return kept.share.set(if is_small { 0 } else { self.entries.capacity() });
             }
             (kept.start, kept.in_flight) = (None, None);
         }
@@ -239,9 +243,10 @@ impl DirectLog {
     fn remove(&mut self, bytes: usize) {
         self.entries.drain(..bytes);
         self.next -= bytes;
-        self.kept
-            .iter_mut()
-            .for_each(|kept| kept.share.set(if self.next > MAX_SMALL_COPY_BYTES { self.next } else { 0 }));
+        if let Some(kept) = self.kept.as_deref_mut().filter(|_| self.entries.capacity() > MAX_SMALL_COPY_BYTES) {
+            self.entries.shrink_to(2 * self.entries.len());
+            kept.share.set(if self.next > MAX_SMALL_COPY_BYTES { self.entries.capacity() } else { 0 });
+        }
     }
 
     /// Notes that the writer is about to write its next batch.
@@ -251,7 +256,7 @@ impl DirectLog {
         let batch = writer.next_batch();
         let counts = BatchCounts { rows: batch.rows as u64, rejected: batch.rejected as u64, ..kept.take_counts() };
         let (end, position) = ((self.next, kept.mark(writer)), batch.position.cloned());
-        kept.in_flight = Some(EntriesInFlight { end, position, counts });
+        kept.in_flight = Some(EntriesInFlight { end, seq: writer.seq + 1, position, counts });
     }
 
     pub(super) fn committed(&mut self, writer: &Writer, parts: &Parts) {
@@ -259,7 +264,10 @@ impl DirectLog {
         let Some(EntriesInFlight { end: (bytes, mark), counts, .. }) = kept.in_flight.take() else { return };
         // The writer has counted the rows and the rejected records, as the sink reported them.
         BatchCounts { rows: 0, rejected: 0, ..counts }.add_to(&parts.gauge);
-        kept.live.iter_mut().for_each(|live| live.committed = Some(writer.since));
+        if let Some(live) = &mut kept.live {
+            let (now, has_later) = (parts.world.now(), self.entries.len() > bytes);
+            live.committed = Some((now, if has_later { now.since(writer.since) } else { Duration::ZERO }));
+        }
         kept.start = Some(mark);
         self.remove(bytes);
     }
@@ -308,18 +316,21 @@ impl DirectLog {
         let KeptEntries { start, in_flight, arrived, live, .. } = *self.kept?;
         let (start, flow, now) = (start?, (&parts.grant, &*parts.spec), parts.world.unix_micros());
         let (mut from, mut since) = (0, start.arrived.unwrap_or(now));
-        let mut handled = reader.appender()?.mark(flow, (start.context.clone(), writer.position(), since), None);
-        reader.append_copy(Some(&start.context), &[], since);
+        reader.resume_headers(&start.context);
+        let mut handled = reader.appender()?.mark(flow, (start.context, writer.position(), since), None);
         let writing_since = in_flight.is_some().then_some(writer.since);
-        if let Some(EntriesInFlight { end: (end, mark), position, counts }) = in_flight {
-            reader.append_copy(None, &self.entries[..end], since);
+        if let Some(EntriesInFlight { end: (end, mark), seq, position, counts }) = in_flight {
+            // The write is noted first, so that the spool cannot get its entries without that note.
+            let blocks = reader.blocks_of(&self.entries[..end], since);
             (from, since) = (end, mark.arrived.unwrap_or(now));
             let at = (mark.context, position.as_ref().or(writer.position()), since);
-            handled = reader.appender()?.mark(flow, at, Some((writer.seq + 1, counts)));
+            handled = reader.appender()?.mark(flow, at, Some((seq, counts, &blocks)));
+            reader.keep(blocks);
         }
-        reader.append_copy(None, &self.entries[from..self.next], since);
-        let decoded = reader.appender()?.end().map(|end| (end, arrived.unwrap_or(now)));
-        reader.append_copy(None, &self.entries[self.next..], arrived.unwrap_or(now));
+        let blocks = reader.blocks_of(&self.entries[from..self.next], since);
+        let decoded = reader.keep(blocks).map(|end| (end, arrived.unwrap_or(now)));
+        let blocks = reader.blocks_of(&self.entries[self.next..], arrived.unwrap_or(now));
+        reader.keep(blocks);
         let Bypass { mut feeder, counts, committed, .. } = live?;
         feeder.drain.note_direct_writes(writer.seq, writer.first_new_position(), committed, writing_since);
         handled.zip(decoded).into_iter().for_each(|(handled, decoded)| feeder.continue_after(handled, decoded, counts));

@@ -161,7 +161,7 @@ impl Feed {
 
     /// Lets a feed that resumes continue in its backlog, if its writer leaves any entries.
     fn keep_uncommitted(&mut self, writer: &Writer, parts: &Parts) {
-        let (FlowLog::Direct(log), Some(reader), Some(home)) = (&mut self.log, &mut self.reader, &self.home) else {
+        let (FlowLog::Direct(log), Some(reader), Some(home)) = (&mut self.log, &mut self.reader, &mut self.home) else {
             return;
         };
         let is_needed = (!writer.is_idle() || writer.has_discarded()) && !std::thread::panicking();

@@ -119,6 +119,11 @@ impl Feeder {
         (is_settled && is_certain && self.is_unused()).then_some(FrameEvidence { proof, is_contested: false })
     }
 
+    /// Returns when the latest entry arrived, in microseconds since 1970.
+    pub(super) fn arrived(&self) -> Option<i64> {
+        Some(self.pass.as_ref()?.at.arrived)
+    }
+
     /// See [`Drain::is_unused`].
     pub(super) fn is_unused(&self) -> bool {
         self.pass.as_ref().is_some_and(|pass| self.drain.is_unused(pass))

@@ -6,7 +6,7 @@
 //! | --- | --- | --- |
 //! | Without a backlog | Never. It is read only as fast as it is written. | |
 //! | Resumes | When a write has failed | When the next writer has stored the backlog |
-//! | Live | When a write is late, a batch is full or the connection ends | When the backlog is empty |
+//! | Live | When a write is late, or anything happens but a slow feed's reads and commits | When the backlog is empty |
 
 mod direct;
 mod ending;
@@ -63,6 +63,8 @@ pub(super) struct Feed {
     acknowledges: bool,
     /// Remains true if the source panics, so that it is not polled again.
     is_polling: bool,
+    /// Whether the latest read has left the source alone, so that the source will not wake the flow.
+    is_held_back: bool,
 }
 
 /// Why a connection has ended, and how, if a source of bytes has ended by itself.
@@ -122,10 +124,10 @@ impl Feed {
         self.source()?.socket()
     }
 
-    /// True if the feed is read directly, and the writer has all of its entries.
+    /// True if the feed is read directly, the writer has all of its entries, and the source will announce any more.
     #[inline]
     pub(super) fn is_caught_up(&self) -> bool {
-        matches!(&self.log, FlowLog::Direct(log) if log.is_decoded())
+        matches!(&self.log, FlowLog::Direct(log) if log.is_decoded()) && !self.is_held_back
     }
 
     /// Starts to load the feed's state into the processor's caches.
@@ -243,6 +245,7 @@ impl Feed {
         writer: &mut Writer,
         parts: &Parts,
     ) -> Poll<Result<(), Disconnect>> {
+        self.is_held_back = true;
         let reader = self.reader.as_deref_mut().filter(|reader| reader.may_read());
         let (FlowLog::Direct(log), Some(reader)) = (&mut self.log, reader) else { return Poll::Pending };
         if let Some(reason) = reader.poll_idle(cx, Some(writer)) {
@@ -260,7 +263,7 @@ impl Feed {
             return Poll::Pending;
         }
         let (queued, may_run) = (log.queued_bytes(), log.is_decoded() && !self.acknowledges);
-        self.is_polling = true;
+        (self.is_held_back, self.is_polling) = (false, true);
         let polled = reader.poll_chunks(cx, |splitter, _, chunk, arrived| {
             let has_time = !chunk.bytes.is_empty() && (is_live || writer.wants_arrival());
             let may_run = may_run && writer.accepts_run(chunk.bytes.len(), parts);

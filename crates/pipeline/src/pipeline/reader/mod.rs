@@ -66,7 +66,7 @@ pub(super) use self::{
 };
 use super::{Parts, writer::Writer};
 use crate::{
-    backlog::{Appender, Appending, BLOCK_BYTES, HeldBacklog},
+    backlog::{Appender, Appending, BLOCK_BYTES, HeldBacklog, Offset},
     entries::{FeedEntry, split},
 };
 
@@ -215,12 +215,18 @@ impl Reader {
         self.appender.backlog()
     }
 
-    /// Adds entries that were read directly, whatever room the backlog has. They follow `context`, if it is given. The
-    /// first ones `arrived` at this wall-clock time.
-    pub(super) fn append_copy(&mut self, context: Option<&ConnectionContext>, entries: &[u8], mut arrived: i64) {
-        let Destination::Backlog(appender) = &mut self.appender else { return };
-        let (mut new, now) = (Appending::default(), self.world.now());
-        context.into_iter().for_each(|context| self.headers.resume(context));
+    /// Prepares for [`Reader::blocks_of`] the entries that follow `context`.
+    pub(super) fn resume_headers(&mut self, context: &ConnectionContext) {
+        // A second panic over the same frame would abort the process.
+        if std::thread::panicking() {
+            self.headers = HeaderMarker::new(&self.spec, false);
+        }
+        self.headers.resume(context);
+    }
+
+    /// Converts entries that were read directly for the backlog. The first ones `arrived` at this wall-clock time.
+    pub(super) fn blocks_of(&mut self, entries: &[u8], mut arrived: i64) -> Vec<Appending> {
+        let (mut blocks, mut new) = (Vec::new(), Appending::default());
         for (entry, _) in FeedEntry::all(entries) {
             if let FeedEntry::Arrival(time) = entry {
                 arrived = time;
@@ -232,11 +238,19 @@ impl Reader {
             entry.expand(|entry| {
                 self.headers.collect(&mut new, &entry, arrived);
                 if new.as_bytes().len() >= BLOCK_BYTES {
-                    appender.keep(std::mem::take(&mut new), now);
+                    blocks.push(std::mem::take(&mut new));
                 }
             });
         }
-        appender.keep(new, now);
+        blocks.push(new);
+        blocks
+    }
+
+    /// Adds those blocks to the backlog, whatever room it has. Returns the backlog's new end.
+    pub(super) fn keep(&mut self, blocks: Vec<Appending>) -> Option<Offset> {
+        let Destination::Backlog(appender) = &mut self.appender else { return None };
+        blocks.into_iter().for_each(|block| appender.keep(block, self.world.now()));
+        appender.end()
     }
 
     /// Notes whether the sink has rejected the flow's latest write. See [`ReadPace`].

@@ -82,6 +82,8 @@ pub struct LiveFeed {
     hook: SharedHook,
     flow: FlowId,
     user: Token,
+    /// See [`Backlogs::set_direct`].
+    is_direct: bool,
     /// Present if the flow may run in this shard.
     pub(in crate::pipeline) shard: Option<Shard>,
 }
@@ -117,7 +119,17 @@ impl LiveFeeds {
         let is_needed = slot.is_some() || backlog.is_some();
         let (hook, flow) = (Arc::clone(&self.hook), grant.flow.clone());
         let shard = self.shard.clone().filter(|_| may_delay_reads(spec));
-        is_needed.then(|| LiveFeed { backlogs, backlog, slot, is_live, hook, flow, user: grant.token, shard })
+        is_needed.then(|| LiveFeed {
+            backlogs,
+            backlog,
+            slot,
+            is_live,
+            hook,
+            flow,
+            user: grant.token,
+            is_direct: false,
+            shard,
+        })
     }
 
     /// Closes a flow's reader: at once if the flow has no pipeline, and otherwise when that pipeline stops.
@@ -252,13 +264,19 @@ impl LiveFeed {
     /// Notes that a feed that resumes is read directly from now on. Returns false if it cannot return to its backlog.
     pub(in crate::pipeline) fn begin_direct(&mut self) -> bool {
         self.backlog = None;
-        self.slot.iter().for_each(|_| self.backlogs.set_direct(&self.flow, true));
-        self.slot.is_some()
+        self.set_direct(self.slot.is_some());
+        self.is_direct
+    }
+
+    fn set_direct(&mut self, is_direct: bool) {
+        if std::mem::replace(&mut self.is_direct, is_direct) != is_direct {
+            self.backlogs.set_direct(&self.flow, is_direct);
+        }
     }
 
     /// Returns the backlog for the entries that such a feed has not committed.
-    pub(in crate::pipeline) fn end_direct(&self) -> HeldBacklog {
-        self.backlogs.set_direct(&self.flow, false);
+    pub(in crate::pipeline) fn end_direct(&mut self) -> HeldBacklog {
+        self.set_direct(false);
         self.backlogs.for_next_pipeline(&self.flow)
     }
 
@@ -296,6 +314,6 @@ impl LiveFeed {
 
 impl Drop for LiveFeed {
     fn drop(&mut self) {
-        self.backlogs.set_direct(&self.flow, false);
+        self.set_direct(false);
     }
 }

@@ -106,7 +106,7 @@ impl Writer {
         self.intake.decode_run(&mut frames, bytes)
     }
 
-    /// Like [`Writer::decode`], for an entry from the backlog. If `keeps_position`, it does not move the position.
+    /// Like [`Writer::decode`], with what the log shows about the entry. If `keeps_position`, it does not move the position.
     #[inline]
     pub(in crate::pipeline) fn decode_waited(
         &mut self,
@@ -165,8 +165,8 @@ impl Writer {
         parts.gauge.filtered.fetch_add(decoded.filtered as u64, Ordering::Relaxed);
     }
 
-    /// Accounts for entries from the backlog, the last of which `arrived` at this wall-clock time. The backlog counts
-    /// their repeated and filtered records, because it may pass them on again.
+    /// Accounts for entries that the log may pass on again, and whose repeated and filtered records it therefore counts
+    /// itself. The last one `arrived` at this wall-clock time.
     pub(in crate::pipeline) fn note_waited(&mut self, decoded: Decoded, arrived: i64, parts: &Parts) {
         self.intake.observe(decoded, parts);
         if let Some(link) = self.backfill.as_mut().filter(|_| decoded.records() > 0) {
