@@ -29,7 +29,8 @@ enum Need {
     Script,
 }
 
-const SCRIPT_PACKAGES: [(&str, &str); 3] = [("uvloop", "0.24.0"), ("orjson", "3.13.0"), ("asyncpg", "0.32.0")];
+const SCRIPT_PACKAGES: [(&str, &str); 4] =
+    [("uvloop", "0.24.0"), ("orjson", "3.13.0"), ("asyncpg", "0.32.0"), ("aiohttp", "3.14.5")];
 const SCRIPT_VARIABLE: &str = "TENURE_BENCH_PYTHON";
 
 /// The latest release, with which the benchmarks compare the current build.
@@ -118,7 +119,8 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
             Need::Proxy => debian::require(&[("nginx", &["nginx"]), ("wrk", &["wrk"])])?,
             Need::Valgrind => debian::require(&[("valgrind", &["valgrind"]), debian::POSTGRESQL])?,
             Need::Script => {
-                let python = pypi::python_with_all(&SCRIPT_PACKAGES, "uvloop, orjson, asyncpg", SCRIPT_VARIABLE)?;
+                let python =
+                    pypi::python_with_all(&SCRIPT_PACKAGES, "uvloop, orjson, asyncpg, aiohttp", SCRIPT_VARIABLE)?;
                 programs.push((SCRIPT_VARIABLE.to_owned(), python));
             }
             Need::Sinks => programs.extend(sinks::for_benchmark()?),

@@ -143,12 +143,21 @@ impl Feeds {
         self.address
     }
 
+    /// Returns the file with the certificate of the WebSockets.
+    pub(crate) fn certificate(&self) -> &std::path::Path {
+        self.certificate.path()
+    }
+
     /// Returns the `source` of the flows that read from this server.
     pub(crate) fn source(&self) -> Value {
         let hello = if self.plan().is_live { LIVE_HELLO } else { HELLO };
         if self.plan().is_wss {
             let url = format!("wss://{}/", self.address);
-            json!({ "websocket": { "url": url, "hello": hello, "tls_ca": self.certificate.path() } })
+            let mut source = json!({ "websocket": { "url": url, "hello": hello, "tls_ca": self.certificate() } });
+            if let Ok(every) = std::env::var("TENURE_BENCH_KEEPALIVE") {
+                source["websocket"]["keepalive"] = json!({ "every": every, "timeout": "10s" });
+            }
+            source
         } else {
             json!({ "tcp": { "address": self.address.to_string(), "hello": hello } })
         }

@@ -8,7 +8,7 @@
 //! from before the flows were applied, divided by the number of feeds.
 //!
 //! In the shapes `postgres` and `busy`, the baseline for the node's CPU time is a bare epoll loop that only reads the
-//! same feeds. The shapes `postgres` and `live` also measure `script.py`, which a user could write instead.
+//! same feeds. The shapes `postgres`, `live` and `wss` also measure `script.py`, which a user could write instead.
 //!
 //! ```console
 //! $ cargo xtask bench slow_feeds
@@ -25,6 +25,7 @@
 //!   `wss` measure `packed`.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5, but 30 for `packed`, to include
 //!   its periodic update of the fences. Latency is measured afterwards, for half as long.
+//! - `TENURE_BENCH_KEEPALIVE`: an interval, such as `30s`, at which the WebSocket flows send pings with a timeout.
 //! - `TENURE_BENCH_RECORD_BYTES`: the approximate size of a record, at least 100. The default is 300 for `wss`, and 100
 //!   for the other shapes. A node's cost for each flow is fixed, so wider rows lower the ratios to the baseline.
 
@@ -190,7 +191,7 @@ async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Conte
             let (cpu, records) = epoll::measure(plan, period).await;
             results.record(BASELINE, &[(NODE_CPU, micros_per_row(cpu, records))]);
         }
-        if D::NAME == postgres::Postgresql::NAME && !plan.is_wss && plan.rate == 1 {
+        if D::NAME == postgres::Postgresql::NAME && plan.rate == 1 {
             database.reset().await;
             results.record(SCRIPT, &script::measure(&mut database, plan, period).await);
         }

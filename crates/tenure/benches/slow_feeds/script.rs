@@ -32,6 +32,7 @@ pub(crate) async fn measure(database: &mut impl Database, plan: &Plan, period: D
     let mut command = Command::new(python);
     command.args(["-c", include_str!("script.py"), &database.url(), &feeds.address().ip().to_string()]);
     command.args([feeds.address().port().into(), plan.feeds.start, plan.feeds.end].map(|number| number.to_string()));
+    command.args(plan.is_wss.then(|| feeds.certificate()));
     let mut child = command.spawn().expect("the script starts");
     until("the script connects", async || feeds.readers().feeds_read == plan.feeds.len()).await;
     feeds.produce(u64::MAX);
