@@ -30,7 +30,7 @@ pub struct Poller {
 
 /// What a poller has found out about a socket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Readiness {
+pub enum SocketState {
     /// A read would find nothing.
     Empty,
     /// Data may have arrived.
@@ -44,7 +44,7 @@ pub struct FeedSocket(Watcher);
 
 enum Watcher {
     Runtime(TcpStream),
-    Poller(mio::net::TcpStream, Arc<Registry>, Readiness),
+    Poller(mio::net::TcpStream, Arc<Registry>, SocketState),
     /// The socket returns to the runtime when it would block, so no data waits for the runtime to notice it.
     None(mio::net::TcpStream),
     /// The kernel has refused to change the watcher, which has closed the socket.
@@ -63,13 +63,13 @@ impl Poller {
     }
 
     /// Passes the index of each socket that has changed since the last call to `changed`. Does not wait.
-    pub fn check(&self, mut changed: impl FnMut(usize, Readiness)) {
+    pub fn check(&self, mut changed: impl FnMut(usize, SocketState)) {
         let (poll, events) = &mut *self.poll.lock();
         // The only possible error is an interruption, after which the next call gets the events.
         while poll.poll(events, Some(Duration::ZERO)).is_ok() {
             for event in events.iter() {
                 let is_closed = event.is_read_closed() || event.is_error();
-                changed(event.token().0, if is_closed { Readiness::Closed } else { Readiness::Data });
+                changed(event.token().0, if is_closed { SocketState::Closed } else { SocketState::Data });
             }
             if events.iter().count() < MAX_EVENTS {
                 break;
@@ -99,7 +99,7 @@ impl FeedSocket {
                 Watcher::Poller(..) | Watcher::Failed(_) => return Ok(current),
             };
             Ok(match poller.registry.register(&mut stream, Token(index), Interest::READABLE | Interest::WRITABLE) {
-                Ok(()) => Watcher::Poller(stream, Arc::clone(&poller.registry), Readiness::Empty),
+                Ok(()) => Watcher::Poller(stream, Arc::clone(&poller.registry), SocketState::Empty),
                 Err(_) => Watcher::None(stream),
             })
         });
@@ -117,7 +117,7 @@ impl FeedSocket {
 
     /// Passes on what the socket's poller has reported.
     #[inline]
-    pub fn note(&mut self, reported: Readiness) {
+    pub fn note(&mut self, reported: SocketState) {
         if let Watcher::Poller(_, _, readiness) = &mut self.0 {
             *readiness = reported.max(*readiness);
         }
@@ -157,7 +157,7 @@ impl FeedSocket {
 impl AsyncRead for FeedSocket {
     #[inline]
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Watcher::Poller(_, _, Readiness::Empty) = self.0 {
+        if let Watcher::Poller(_, _, SocketState::Empty) = self.0 {
             return Poll::Pending;
         }
         let direct = |stream: &mut mio::net::TcpStream, buffer: &mut &mut ReadBuf<'_>| {
@@ -166,9 +166,9 @@ impl AsyncRead for FeedSocket {
         let polled = self.poll_io(&mut *buffer, direct, |stream, buffer| stream.poll_read(cx, buffer));
         // A read that does not fill the buffer has emptied the socket, which saves a second one.
         if let Watcher::Poller(_, _, readiness) = &mut self.0
-            && (polled.is_pending() || *readiness == Readiness::Data && buffer.remaining() > 0)
+            && (polled.is_pending() || *readiness == SocketState::Data && buffer.remaining() > 0)
         {
-            *readiness = Readiness::Empty;
+            *readiness = SocketState::Empty;
         }
         polled
     }
@@ -230,8 +230,8 @@ mod tests {
         upstream.write_all(b"last").await.unwrap();
         drop(upstream);
         assert_eq!(read_now(&mut socket), None);
-        let mut reported = Readiness::Empty;
-        while reported != Readiness::Closed {
+        let mut reported = SocketState::Empty;
+        while reported != SocketState::Closed {
             poller.check(|_, readiness| reported = readiness);
         }
         socket.note(reported);

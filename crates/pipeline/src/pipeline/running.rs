@@ -71,7 +71,7 @@ pub(super) fn run(
                 let exit = match (polled.await.map(Box::new), &mut candidate) {
                     (None, Some(candidate)) => {
                         let exit;
-                        (running, exit) = candidate.stay(running).await;
+                        (running, exit) = candidate.run(running).await;
                         exit
                     }
                     (exit, _) => exit,
@@ -108,13 +108,13 @@ impl Pipeline {
     }
 
     /// Polls the pipeline in the shard. Unlike [`Pipeline::poll`], this reads all that has arrived before it starts a
-    /// write, because the rest would have to wait for the next round. `has_news` is false if nothing has woken the flow.
-    pub(super) fn take_turn(&mut self, cx: &mut Context<'_>, has_news: bool) -> Result<TurnEnd, Exit> {
+    /// write, because the rest would have to wait for the next round. `has_input` is false if nothing has woken the flow.
+    pub(super) fn take_turn(&mut self, cx: &mut Context<'_>, has_input: bool) -> Result<TurnEnd, Exit> {
         // A write is checked in every round, so its result need not wake the flow.
         let unwoken = &mut Context::from_waker(Waker::noop());
         self.alarm = None;
         self.poll_commit(unwoken)?;
-        let may_read = has_news || self.session_expired();
+        let may_read = has_input || self.session_expired();
         for _ in 0..MAX_STEPS_PER_ROUND {
             let has_read = (may_read || !self.feed.is_caught_up()) && self.read(cx)?.is_ready();
             if self.writer.ending.is_some() || !has_read && !self.is_steady() {
@@ -179,12 +179,12 @@ impl Pipeline {
         self.feed.prefetch();
     }
 
-    /// Loads the state whose addresses [`Pipeline::prefetch`] has loaded. Only a flow that `has_news` decodes records.
+    /// Loads the state whose addresses [`Pipeline::prefetch`] has loaded. Only a flow that `has_input` decodes records.
     #[inline]
-    pub(super) fn prefetch_rest(&self, has_news: bool) {
+    pub(super) fn prefetch_rest(&self, has_input: bool) {
         self.parts.sink.prefetch();
         self.feed.prefetch_rest();
-        if has_news {
+        if has_input {
             self.writer.prefetch_for_record();
         }
     }

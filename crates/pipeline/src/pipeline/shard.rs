@@ -4,7 +4,7 @@
 //! checks all sockets with one system call, gives each flow that has work one turn, and submits the rows of all of them
 //! together. The next round passes on the result.
 //!
-//! A flow stays only while it does nothing but read a slow feed and write its rows. Its own task takes it back for
+//! A flow remains only while it does nothing but read a slow feed and write its rows. Its own task takes it back for
 //! anything else, so a flood, a reconnect, a stop or a panic does not hold up the others. If the shard cannot keep up,
 //! the surplus flows return to their tasks too. [`tenure_flow_rules::reads`] has the rules.
 
@@ -28,7 +28,7 @@ use tenure_flow_rules::{
     reads::{MAX_ROUND_DURATION, ROUND_INTERVAL, ThreadChoice},
     supervisor::Exit,
 };
-use tenure_net::socket::{FeedSocket, Poller, Readiness};
+use tenure_net::socket::{FeedSocket, Poller, SocketState};
 use tracing::warn;
 
 use super::running::{Pipeline, Running, TurnEnd};
@@ -51,7 +51,7 @@ struct ShardState {
 /// What has happened since the last round.
 #[derive(Default)]
 struct Inbox {
-    joined: Vec<Arc<Seat>>,
+    joined: Vec<Arc<ShardMember>>,
     woken: Vec<usize>,
     /// The indexes that no flow uses, and the number of all indexes.
     free: Vec<usize>,
@@ -60,33 +60,33 @@ struct Inbox {
     waker: Option<Waker>,
 }
 
-/// Holds a flow for one stay in the shard, and is its waker there.
-struct Seat {
+/// Holds a flow from when it joins the shard until it leaves, and is its waker there.
+struct ShardMember {
     shard: Weak<ShardState>,
     index: usize,
     is_woken: AtomicBool,
-    stay: Mutex<Stay>,
+    membership: Mutex<Membership>,
 }
 
-enum Stay {
+enum Membership {
     Present {
         flow: Running,
         choice: ThreadChoice,
         task: Waker,
     },
     /// The flow waits for its task, with its result if it has ended or panicked.
-    Over(Running, ThreadChoice, thread::Result<Option<Box<Exit>>>),
-    Vacant,
+    Left(Running, ThreadChoice, thread::Result<Option<Box<Exit>>>),
+    Taken,
 }
 
-/// What the shard knows about a seat without touching it.
-struct Place {
-    seat: Arc<Seat>,
+/// What the shard knows about a member without touching its memory.
+struct MemberSchedule {
+    member: Arc<ShardMember>,
     waker: Waker,
     /// When the flow needs its next turn.
     due: Moment,
     /// Present if the socket has changed, or anything else has woken the flow.
-    news: Option<Readiness>,
+    input: Option<SocketState>,
 }
 
 /// A running flow that may join the shard.
@@ -95,8 +95,8 @@ pub(super) struct Candidate {
     choice: ThreadChoice,
 }
 
-/// Ends a stay when the flow's task is dropped.
-struct Reservation(Arc<Seat>);
+/// Removes a flow from the shard when its task is dropped.
+struct MembershipGuard(Arc<ShardMember>);
 
 impl Shard {
     /// Creates a shard, and returns the task that must run for as long as it is used. That task works for many
@@ -117,15 +117,15 @@ impl Shard {
 
 impl ShardState {
     async fn run(&self, world: &dyn World) {
-        let (mut places, mut turns) = (Vec::new(), Vec::new());
+        let (mut schedules, mut turns) = (Vec::new(), Vec::new());
         loop {
             let mut began = poll_fn(|cx| self.poll_flows(cx).map(|()| world.now())).await;
             while self.has_flows() {
                 let rest = began.after(ROUND_INTERVAL).since(world.now());
                 world.sleep(rest.max(ROUND_INTERVAL - MAX_ROUND_DURATION)).await;
                 began = world.now();
-                self.find_turns(began, &mut places, &mut turns);
-                in_one_round(|| self.take_turns(world, began, &mut places, &turns)).await;
+                self.find_turns(began, &mut schedules, &mut turns);
+                in_one_round(|| self.take_turns(world, began, &mut schedules, &turns)).await;
             }
         }
     }
@@ -140,64 +140,72 @@ impl ShardState {
         if self.has_flows() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Lists the places whose flows have work.
-    fn find_turns(&self, now: Moment, places: &mut Vec<Option<Place>>, turns: &mut Vec<usize>) {
+    /// Lists the indexes of the flows that have work.
+    fn find_turns(&self, now: Moment, schedules: &mut Vec<Option<MemberSchedule>>, turns: &mut Vec<usize>) {
         // A flow is in the inbox before its socket is watched, so the sockets must be checked first.
         let mut changed = Vec::new();
         self.poller.iter().for_each(|poller| poller.check(|index, readiness| changed.push((index, readiness))));
         let mut inbox = self.inbox.lock();
-        places.resize_with(inbox.indexes, || None);
-        for seat in inbox.joined.drain(..) {
-            let (index, waker) = (seat.index, Waker::from(Arc::clone(&seat)));
-            places[index] = Some(Place { seat, waker, due: now, news: None });
+        schedules.resize_with(inbox.indexes, || None);
+        for member in inbox.joined.drain(..) {
+            let (index, waker) = (member.index, Waker::from(Arc::clone(&member)));
+            schedules[index] = Some(MemberSchedule { member, waker, due: now, input: None });
         }
-        for (index, readiness) in inbox.woken.drain(..).map(|index| (index, Readiness::Empty)).chain(changed) {
-            places[index].iter_mut().for_each(|place| (place.due, place.news) = (now, place.news.max(Some(readiness))));
+        for (index, readiness) in inbox.woken.drain(..).map(|index| (index, SocketState::Empty)).chain(changed) {
+            schedules[index]
+                .iter_mut()
+                .for_each(|schedule| (schedule.due, schedule.input) = (now, schedule.input.max(Some(readiness))));
         }
         drop(inbox);
         turns.clear();
-        turns.extend((0..places.len()).filter(|index| places[*index].as_ref().is_some_and(|place| place.due <= now)));
+        turns.extend(
+            (0..schedules.len()).filter(|index| schedules[*index].as_ref().is_some_and(|schedule| schedule.due <= now)),
+        );
     }
 
-    fn take_turns(&self, world: &dyn World, began: Moment, places: &mut [Option<Place>], turns: &[usize]) {
+    fn take_turns(&self, world: &dyn World, began: Moment, schedules: &mut [Option<MemberSchedule>], turns: &[usize]) {
         for (turn, index) in turns.iter().enumerate() {
             // Each step needs the addresses that the previous one has loaded.
-            let later = |turns_ahead: usize| places[*turns.get(turn + turns_ahead)?].as_ref();
-            later(4).into_iter().for_each(|place| prefetch(&*place.seat));
-            later(3).into_iter().for_each(|place| place.seat.peek(prefetch));
-            later(2).into_iter().for_each(|place| place.seat.peek(Pipeline::prefetch));
-            later(1).into_iter().for_each(|place| place.seat.peek(|flow| flow.prefetch_rest(place.news.is_some())));
-            let (Some(place), now) = (&mut places[*index], world.now()) else { continue };
-            let news = place.news.take();
-            if let Some(due) = place.seat.take_turn(&place.waker, news, now, now.since(began) >= MAX_ROUND_DURATION) {
-                place.due = due;
+            let later = |turns_ahead: usize| schedules[*turns.get(turn + turns_ahead)?].as_ref();
+            later(4).into_iter().for_each(|schedule| prefetch(&*schedule.member));
+            later(3).into_iter().for_each(|schedule| schedule.member.peek(prefetch));
+            later(2).into_iter().for_each(|schedule| schedule.member.peek(Pipeline::prefetch));
+            later(1)
+                .into_iter()
+                .for_each(|schedule| schedule.member.peek(|flow| flow.prefetch_rest(schedule.input.is_some())));
+            let (Some(schedule), now) = (&mut schedules[*index], world.now()) else { continue };
+            let input = schedule.input.take();
+            if let Some(due) =
+                schedule.member.take_turn(&schedule.waker, input, now, now.since(began) >= MAX_ROUND_DURATION)
+            {
+                schedule.due = due;
             } else {
-                places[*index] = None;
+                schedules[*index] = None;
                 self.inbox.lock().free.push(*index);
             }
         }
     }
 }
 
-impl Seat {
+impl ShardMember {
     #[inline]
     fn peek(&self, look: impl FnOnce(&Pipeline)) {
-        if let Some(Stay::Present { flow, .. }) = self.stay.try_lock().as_deref() {
+        if let Some(Membership::Present { flow, .. }) = self.membership.try_lock().as_deref() {
             look(&flow.0);
         }
     }
 
     /// Returns when the flow needs its next turn, or `None` if it has left.
-    fn take_turn(&self, waker: &Waker, news: Option<Readiness>, now: Moment, is_too_late: bool) -> Option<Moment> {
+    fn take_turn(&self, waker: &Waker, input: Option<SocketState>, now: Moment, is_too_late: bool) -> Option<Moment> {
         // A swap, unlike a store, makes the writes of every earlier waker visible to the turn.
-        let has_news = self.is_woken.swap(false, Ordering::AcqRel) || news.is_some();
-        let mut stay = self.stay.lock();
-        let Stay::Present { flow: Running(pipeline), choice, .. } = &mut *stay else { return None };
+        let has_input = self.is_woken.swap(false, Ordering::AcqRel) || input.is_some();
+        let mut membership = self.membership.lock();
+        let Membership::Present { flow: Running(pipeline), choice, .. } = &mut *membership else { return None };
         let turn = || {
-            if let Some(readiness) = news {
+            if let Some(readiness) = input {
                 pipeline.feed.socket().into_iter().for_each(|socket| socket.note(readiness));
             }
-            if is_too_late { Ok(TurnEnd::Busy) } else { pipeline.take_turn(&mut Context::from_waker(waker), has_news) }
+            if is_too_late { Ok(TurnEnd::Busy) } else { pipeline.take_turn(&mut Context::from_waker(waker), has_input) }
         };
         let end = catch_unwind(AssertUnwindSafe(turn));
         match end {
@@ -205,8 +213,8 @@ impl Seat {
             Ok(Ok(TurnEnd::Busy)) => choice.leave(now),
             _ => (),
         }
-        if let Stay::Present { flow, choice, task } = mem::replace(&mut *stay, Stay::Vacant) {
-            *stay = Stay::Over(flow, choice, end.map(|end| end.err().map(Box::new)));
+        if let Membership::Present { flow, choice, task } = mem::replace(&mut *membership, Membership::Taken) {
+            *membership = Membership::Left(flow, choice, end.map(|end| end.err().map(Box::new)));
             task.wake();
         }
         None
@@ -217,7 +225,7 @@ fn is_slow(choice: &mut ThreadChoice, pipeline: &Pipeline, now: Moment) -> bool 
     choice.may_share(now, pipeline.parts.gauge.bytes.load(Ordering::Relaxed))
 }
 
-impl Wake for Seat {
+impl Wake for ShardMember {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -238,16 +246,16 @@ impl Candidate {
 
     /// Leaves a flow to the shard until it has to return, or until anything wakes the calling task. Also returns the
     /// pipeline's result if it has ended.
-    pub(super) async fn stay(&mut self, flow: Running) -> (Running, Option<Box<Exit>>) {
+    pub(super) async fn run(&mut self, flow: Running) -> (Running, Option<Box<Exit>>) {
         let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let reservation = self.join(flow, task);
+        let guard = self.join(flow, task);
         let mut is_woken = false;
         poll_fn(|_| if mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
-        let stay = mem::replace(&mut *reservation.0.stay.lock(), Stay::Vacant);
-        let (mut flow, choice, end) = match stay {
-            Stay::Present { flow, choice, .. } => (flow, choice, Ok(None)),
-            Stay::Over(flow, choice, end) => (flow, choice, end),
-            Stay::Vacant => unreachable!("only its own task takes a flow from its seat"),
+        let membership = mem::replace(&mut *guard.0.membership.lock(), Membership::Taken);
+        let (mut flow, choice, end) = match membership {
+            Membership::Present { flow, choice, .. } => (flow, choice, Ok(None)),
+            Membership::Left(flow, choice, end) => (flow, choice, end),
+            Membership::Taken => unreachable!("only its own task takes a flow out of the shard"),
         };
         self.choice = choice;
         flow.0.feed.socket().into_iter().for_each(FeedSocket::leave_poller);
@@ -256,22 +264,23 @@ impl Candidate {
         (flow, exit)
     }
 
-    fn join(&mut self, flow: Running, task: Waker) -> Reservation {
+    fn join(&mut self, flow: Running, task: Waker) -> MembershipGuard {
         let (shard, now) = (&self.shard.0, flow.0.parts.world.now());
         let mut inbox = shard.inbox.lock();
         let index = inbox.free.pop().unwrap_or(inbox.indexes);
         inbox.indexes = inbox.indexes.max(index + 1);
-        let stay = Mutex::new(Stay::Present { flow, choice: mem::take(&mut self.choice), task });
-        let seat = Arc::new(Seat { shard: Arc::downgrade(shard), index, is_woken: AtomicBool::new(false), stay });
-        inbox.joined.push(Arc::clone(&seat));
+        let membership = Mutex::new(Membership::Present { flow, choice: mem::take(&mut self.choice), task });
+        let member =
+            Arc::new(ShardMember { shard: Arc::downgrade(shard), index, is_woken: AtomicBool::new(false), membership });
+        inbox.joined.push(Arc::clone(&member));
         inbox.waker.take().into_iter().for_each(Waker::wake);
         drop(inbox);
-        if let (Stay::Present { flow, .. }, Some(poller)) = (&mut *seat.stay.lock(), &shard.poller) {
+        if let (Membership::Present { flow, .. }, Some(poller)) = (&mut *member.membership.lock(), &shard.poller) {
             flow.0.feed.socket().into_iter().for_each(|socket| socket.watch_with(poller, index));
         }
         // Until its first turn, everything that the flow waits for would wake its task.
-        seat.take_turn(&Waker::from(Arc::clone(&seat)), Some(Readiness::Empty), now, false);
-        Reservation(seat)
+        member.take_turn(&Waker::from(Arc::clone(&member)), Some(SocketState::Empty), now, false);
+        MembershipGuard(member)
     }
 }
 
@@ -281,11 +290,11 @@ impl Drop for Candidate {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MembershipGuard {
     fn drop(&mut self) {
-        let stay = mem::replace(&mut *self.0.stay.lock(), Stay::Vacant);
-        drop(stay);
-        // The shard frees the index in the seat's next turn.
+        let membership = mem::replace(&mut *self.0.membership.lock(), Membership::Taken);
+        drop(membership);
+        // The shard frees the index in the member's next turn.
         self.0.wake_by_ref();
     }
 }

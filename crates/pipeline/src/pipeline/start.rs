@@ -65,9 +65,9 @@ async fn after_claim(parts: &mut Parts, claimed: &mut Claimed) -> Result<Request
 
 /// Claims the fence while the flow's reader, if it has one, keeps reading. A feed that resumes first stores its backlog,
 /// because that determines the position. Unless it has stayed connected, it is then opened at that position.
-pub(super) async fn start(parts: Parts, home: Option<LiveFeed>) -> Result<Box<Pipeline>, Exit> {
-    let is_live = home.as_ref().is_some_and(LiveFeed::is_live);
-    let mut feed = Feed::new(home, &parts);
+pub(super) async fn start(parts: Parts, live_feed: Option<LiveFeed>) -> Result<Box<Pipeline>, Exit> {
+    let is_live = live_feed.as_ref().is_some_and(LiveFeed::is_live);
+    let mut feed = Feed::new(live_feed, &parts);
     if is_live {
         feed.backlog(&parts.grant).into_iter().for_each(|backlog| backlog.follow_document(&parts.spec));
     }

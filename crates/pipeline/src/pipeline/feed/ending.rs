@@ -19,7 +19,7 @@ const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 impl Feed {
     /// See [`LiveFeed::closed`](crate::pipeline::LiveFeed::closed).
     fn closed(&self) -> Option<bool> {
-        self.home.as_ref()?.closed()
+        self.live_feed.as_ref()?.closed()
     }
 
     /// True if a stop waits for a lagging connection to deliver the last stored record. The search's timeout limits this.
@@ -161,12 +161,14 @@ impl Feed {
 
     /// Lets a feed that resumes continue in its backlog, if its writer leaves any entries.
     fn keep_uncommitted(&mut self, writer: &Writer, parts: &Parts) {
-        let (FlowLog::Direct(log), Some(reader), Some(home)) = (&mut self.log, &mut self.reader, &mut self.home) else {
+        let (FlowLog::Direct(log), Some(reader), Some(live_feed)) =
+            (&mut self.log, &mut self.reader, &mut self.live_feed)
+        else {
             return;
         };
         let is_needed = (!writer.is_idle() || writer.has_discarded()) && !std::thread::panicking();
         if is_needed && log.is_complete() {
-            reader.use_backlog(home.end_direct(), writer, parts);
+            reader.use_backlog(live_feed.end_direct(), writer, parts);
             std::mem::take(log).move_to_backlog(reader, writer, parts);
         }
     }
@@ -179,8 +181,8 @@ impl Feed {
     }
 
     fn release_reader(&mut self) {
-        if let Some((reader, home)) = self.reader.take().zip(self.home.as_ref()) {
-            home.put_back(reader, self.is_polling);
+        if let Some((reader, live_feed)) = self.reader.take().zip(self.live_feed.as_ref()) {
+            live_feed.put_back(reader, self.is_polling);
         }
     }
 

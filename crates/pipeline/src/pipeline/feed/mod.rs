@@ -56,7 +56,7 @@ pub(super) struct Feed {
     reader: Option<Box<Reader>>,
     log: FlowLog,
     /// Present if the flow has a backlog.
-    home: Option<Box<LiveFeed>>,
+    live_feed: Option<Box<LiveFeed>>,
     /// Present if a source of messages is read directly.
     messages: Option<Box<MessageProgress>>,
     /// Whether the upstream waits for each commit.
@@ -92,7 +92,7 @@ impl Feed {
     }
 
     fn is_live(&self) -> bool {
-        self.home.as_ref().is_some_and(|home| home.is_live())
+        self.live_feed.as_ref().is_some_and(|live_feed| live_feed.is_live())
     }
 
     fn is_response_complete(&self) -> bool {

@@ -37,15 +37,16 @@ use crate::{
 
 impl Feed {
     /// Takes the flow's reader, if it has one.
-    pub(in crate::pipeline) fn new(home: Option<LiveFeed>, parts: &Parts) -> Feed {
+    pub(in crate::pipeline) fn new(live_feed: Option<LiveFeed>, parts: &Parts) -> Feed {
         let mut feed = Feed::default();
-        (feed.reader, feed.home) = (home.as_ref().and_then(|home| home.take_reader(parts)), home.map(Box::new));
+        (feed.reader, feed.live_feed) =
+            (live_feed.as_ref().and_then(|live_feed| live_feed.take_reader(parts)), live_feed.map(Box::new));
         feed
     }
 
     /// See [`LiveFeed::backlog`].
     pub(in crate::pipeline) fn backlog(&self, grant: &Grant) -> Option<HeldBacklog> {
-        self.home.as_ref()?.backlog(self.reader.is_some(), grant)
+        self.live_feed.as_ref()?.backlog(self.reader.is_some(), grant)
     }
 
     /// Keeps reading until `work` is done. Fails if the flow is strict and the node's session may have expired.
@@ -185,7 +186,7 @@ impl Feed {
 
     fn begin_direct(&mut self, may_keep: bool, writer: &Writer, parts: &Parts) {
         self.acknowledges = parts.spec.source.capabilities().acknowledges;
-        if self.home.as_mut().is_some_and(|home| home.begin_direct()) && may_keep {
+        if self.live_feed.as_mut().is_some_and(|live_feed| live_feed.begin_direct()) && may_keep {
             self.log = FlowLog::Direct(DirectLog::keeping(None, writer, parts));
         }
     }
