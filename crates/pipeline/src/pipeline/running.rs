@@ -47,7 +47,7 @@ pub(super) enum TurnEnd {
 /// Runs the pipeline that `start` returns, until it ends. A `candidate` spends its quiet times in its shard.
 pub(super) fn run(
     start: impl Future<Output = Result<Box<Pipeline>, Exit>> + Send,
-    mut candidate: Option<Candidate>,
+    mut candidate: Option<Box<Candidate>>,
 ) -> impl Future<Output = Exit> + Send {
     // Box the startup future, so that its memory is freed after startup. Otherwise the flow's future would reserve that
     // memory for its whole life, and a node runs thousands of flows.
@@ -71,7 +71,7 @@ pub(super) fn run(
                 let exit = match (polled.await.map(Box::new), &mut candidate) {
                     (None, Some(candidate)) => {
                         let exit;
-                        (running, exit) = candidate.run(running).await;
+                        (running, exit) = Box::pin(candidate.run(running)).await;
                         exit
                     }
                     (exit, _) => exit,

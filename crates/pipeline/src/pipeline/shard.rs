@@ -109,9 +109,9 @@ impl Shard {
         (Shard(Arc::clone(&shard)), async move { shard.run(&*world).await })
     }
 
-    pub(super) fn candidate(self) -> Candidate {
+    pub(super) fn candidate(self) -> Box<Candidate> {
         self.0.candidates.fetch_add(1, Ordering::Relaxed);
-        Candidate { shard: self, choice: ThreadChoice::default() }
+        Box::new(Candidate { shard: self, choice: ThreadChoice::default() })
     }
 }
 

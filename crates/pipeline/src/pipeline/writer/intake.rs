@@ -21,6 +21,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::symptom::MAX_GREETING_RECORDS;
 
+use super::lazy_batch::LazyBatch;
 use crate::{
     entries::FeedEntry,
     pipeline::{
@@ -55,7 +56,7 @@ const HIDDEN_RECORD: &str = "[hidden, because the node cannot read the source's 
 pub(in crate::pipeline) struct Intake {
     pub(in crate::pipeline) decoder: FrameDecoder,
     /// The next batch, which grows while the previous one is in flight.
-    pub(in crate::pipeline) pending: Batch,
+    pub(in crate::pipeline) pending: LazyBatch,
     /// Memory used by the rejected records and the positions of messages in `pending`, in bytes.
     pub(super) other_bytes: usize,
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
@@ -150,7 +151,7 @@ impl Intake {
         Intake {
             has_position: committed.is_some(),
             decoder: FrameDecoder::new(spec, committed.filter(|position| !position.0.is_empty())),
-            pending: Batch::default(),
+            pending: LazyBatch::default(),
             other_bytes: 0,
             window: narrow(window),
             max_records: spec
@@ -297,7 +298,7 @@ impl Intake {
 
     pub(super) fn discard(&mut self) {
         self.has_discarded |= !self.is_empty();
-        self.pending = Batch::default();
+        self.pending = LazyBatch::default();
         (self.other_bytes, self.is_file_full) = (0, false);
         self.queued_bytes = 0;
     }
@@ -323,7 +324,7 @@ impl Intake {
             None if self.has_unknown_secrets => self.pending.rows.guard_rejections(Arc::new(Rejected::forget_context)),
             None => (),
         }
-        std::mem::take(&mut self.pending)
+        std::mem::take(&mut *self.pending)
     }
 
     /// Decodes an entry into the next batch. Pass the sum of the results to [`Intake::observe`].

@@ -8,6 +8,7 @@ mod files;
 mod gaps;
 mod input;
 mod intake;
+mod lazy_batch;
 mod linger;
 mod new_field;
 mod replay;
@@ -202,6 +203,7 @@ impl Writer {
 
     pub(super) fn prefetch(&self) {
         self.intake.decoder.prefetch();
+        prefetch(&*self.intake.pending);
         self.writes.0.as_deref().into_iter().for_each(prefetch);
         self.commits.iter().for_each(RunningCommits::prefetch);
     }
