@@ -16,7 +16,6 @@ mod decompressed;
 mod duplex;
 mod events;
 pub mod exec;
-mod frame_limit;
 mod handshake;
 mod http;
 pub mod ingest;
@@ -41,3 +40,4 @@ mod tcp;
 #[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
 pub mod tunnel;
 mod websocket;
+mod websocket_frames;

@@ -1,29 +1,20 @@
-//! Carries a stream of bytes in WebSocket frames. It does no I/O.
-//!
-//! The WebSocket library collects each message in memory, and fails if one is too large. A broker would send that
-//! message again after each reconnect. Here, the library only reads and writes the frames' headers, and the payload is
-//! passed on as it arrives, so that the broker's own protocol can reject an oversized message.
+//! Carries a broker's stream of bytes in WebSocket frames. The broker's own protocol rejects an oversized message.
 
-use std::io::Cursor;
-
-use bytes::{Buf, BytesMut};
-use tokio_tungstenite::tungstenite::protocol::frame::{
-    Frame, FrameHeader,
-    coding::{Control, Data, OpCode},
+use bytes::BytesMut;
+use tungstenite::protocol::frame::{
+    Frame,
+    coding::{Data, OpCode},
 };
 
-use crate::broker_data::InvalidBrokerData;
-
-/// The limit of RFC 6455 for the payload of a ping, a pong or a close frame.
-const MAX_CONTROL_BYTES: u64 = 125;
+use crate::{
+    broker_data::InvalidBrokerData,
+    websocket_frames::{FramePart, FrameReader, write},
+};
 
 /// The frames of one connection.
 #[derive(Default)]
 pub struct WebSocketTunnel {
-    /// An incomplete header or control frame.
-    unread: BytesMut,
-    /// The number of bytes that are left of the current data frame.
-    remaining: u64,
+    frames: FrameReader,
     has_closed: bool,
 }
 
@@ -34,45 +25,16 @@ impl WebSocketTunnel {
     /// Describes an invalid frame.
     pub fn receive(
         &mut self,
-        bytes: &[u8],
+        mut bytes: &[u8],
         input: &mut BytesMut,
         output: &mut Vec<u8>,
     ) -> Result<(), InvalidBrokerData> {
-        self.unread.extend_from_slice(bytes);
         while !self.has_closed {
-            let passed = self.remaining.min(self.unread.len() as u64);
-            input.extend_from_slice(&self.unread.split_to(passed as usize));
-            self.remaining -= passed;
-            let mut cursor = Cursor::new(&self.unread[..]);
-            let Some((header, length)) =
-                FrameHeader::parse(&mut cursor).map_err(|error| InvalidBrokerData(error.to_string()))?
-            else {
-                break;
-            };
-            let start = cursor.position() as usize;
-            match header.opcode {
-                _ if header.mask.is_some() || header.rsv1 => {
-                    return Err(InvalidBrokerData("a frame is masked or compressed".into()));
-                }
-                OpCode::Data(_) => {
-                    self.unread.advance(start);
-                    self.remaining = length;
-                }
-                OpCode::Control(_) if length > MAX_CONTROL_BYTES => {
-                    return Err(InvalidBrokerData("a control frame is too long".into()));
-                }
-                OpCode::Control(_) if self.unread.len() < start + length as usize => break,
-                OpCode::Control(kind) => {
-                    let payload = self.unread.split_to(start + length as usize).split_off(start);
-                    if kind == Control::Ping {
-                        write(Frame::pong(payload), output);
-                    }
-                    self.has_closed = kind == Control::Close;
-                }
+            match self.frames.next(&mut bytes, output).map_err(|error| InvalidBrokerData(error.to_string()))? {
+                Some(FramePart::Data(piece, _)) => input.extend_from_slice(piece),
+                Some(FramePart::Close(_)) => self.has_closed = true,
+                None => break,
             }
-        }
-        if self.unread.is_empty() || self.has_closed {
-            self.unread = BytesMut::new();
         }
         Ok(())
     }
@@ -87,12 +49,6 @@ impl WebSocketTunnel {
     }
 }
 
-fn write(mut frame: Frame, output: &mut Vec<u8>) {
-    // The mask protects proxies from the scripts in a browser, so a predictable one does no harm here.
-    frame.header_mut().mask = Some(getrandom::u32().unwrap_or_default().to_be_bytes());
-    frame.format(output).expect("a vector accepts all bytes");
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,7 +57,7 @@ mod tests {
     fn the_payload_of_a_huge_frame_is_passed_on_as_it_arrives() {
         let (mut tunnel, mut input) = (WebSocketTunnel::default(), BytesMut::new());
         tunnel.receive(b"\x82\x7f\0\0\x01\0\0\0\0\0abc", &mut input, &mut Vec::new()).unwrap();
-        assert_eq!((&input[..], tunnel.unread.len()), (&b"abc"[..], 0));
+        assert_eq!(&input[..], b"abc");
     }
 
     #[test]

@@ -1,17 +1,15 @@
 //! The `websocket` source. A record never spans two WebSocket messages.
 
 use std::{
-    collections::VecDeque,
     net::IpAddr,
-    pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures_util::{Sink, Stream};
+use bytes::Bytes;
 use tenure_codec::compression::max_message_bytes;
-use tenure_connector::source::{Chunk, End, Source, SourceSecrets};
+use tenure_connector::source::{Chunk, Source, SourceSecrets};
 use tenure_document::{
     flow::{
         Reason,
@@ -27,31 +25,33 @@ use tenure_net::{
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
-use tokio_tungstenite::{
-    WebSocketStream,
-    tungstenite::{
-        Error, Message,
-        error::ProtocolError,
-        http::Uri,
-        protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
+use tungstenite::{
+    Error,
+    error::ProtocolError,
+    http::Uri,
+    protocol::frame::{
+        CloseFrame, Frame,
+        coding::{CloseCode, Data, OpCode},
     },
 };
 
 use crate::{
+    bytes::poll_read_at_most,
     conversation::{Greeting, Script, begin},
     duplex::{DuplexSource, Outgoing},
-    frame_limit::FrameLimit,
     handshake::{Handshake, Request, perform},
     placeholders::PlaceholderValues,
     read_to_end::ReadToEnd,
     request::{address, headers, is_secure, place, uri},
+    tcp::poll_send,
+    websocket_frames::{FramePart, FrameReader, PartialMessage, write},
 };
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
 const RESTART_DELAY: Duration = Duration::from_secs(5);
-/// Size of the WebSocket library's read buffer for each connection, in bytes. It is small because a node has many feeds
-/// and most are idle. It does not limit the size of a read from the socket, which [`FrameLimit`] performs.
-const READ_BUFFER_BYTES: usize = 512;
+/// How far a read may go beyond the current frame. A connection keeps these bytes while its flow waits for the sink, and
+/// they do not count towards the node's memory limit.
+const MAX_READ_AHEAD_BYTES: usize = 4 * 1024;
 
 /// The address and request parameters of a WebSocket, with all placeholders filled in.
 pub(crate) struct WebSocketTarget {
@@ -175,12 +175,12 @@ pub(crate) async fn open(
         let next = if is_secure(uri) {
             let mut stream = trust.encrypt(route.files.clone(), address, stream, || call.was_closed()).await?;
             match perform(&mut stream, place, target.request(), &call).await? {
-                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call).await,
+                Handshake::Upgraded(received) => return Ok(greet(stream, received, &target, script, call)),
                 Handshake::Redirected(next) => next,
             }
         } else {
             match perform(&mut stream, place, target.request(), &call).await? {
-                Handshake::Upgraded(received) => return greet(stream, received, &target, script, call).await,
+                Handshake::Upgraded(received) => return Ok(greet(stream, received, &target, script, call)),
                 Handshake::Redirected(next) => next,
             }
         };
@@ -189,79 +189,68 @@ pub(crate) async fn open(
     Err(target.failed(&format!("redirects more than {MAX_REDIRECTS} times")))
 }
 
-async fn greet<S: FeedStream + 'static>(
+fn greet<S: FeedStream + 'static>(
     stream: S,
     received: Vec<u8>,
     target: &WebSocketTarget,
     script: Script,
     call: ConnectionAttempt,
-) -> Result<Greeting, Reason> {
-    let WebSocketTarget { place, max_message, .. } = target;
-    let longest = *max_message as usize;
-    let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER_BYTES)
-        .write_buffer_size(0)
-        .max_message_size(Some(longest))
-        .max_frame_size(Some(longest));
-    let stream = FrameLimit::new(ReadToEnd::new(stream), &received, longest).map_err(|error| {
-        Reason::new(Code::SourceFailed, format!("the WebSocket connection to {place} failed: {error}"))
-    })?;
-    let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
-    Ok(begin(
-        Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new() },
-        script,
-    ))
+) -> Greeting {
+    let session = SocketSession {
+        frames: FrameReader::default(),
+        message: PartialMessage::new(target.max_message),
+        out: Vec::new(),
+        has_sent_close: false,
+        place: Arc::clone(&target.place),
+        call,
+        is_finite: target.is_finite,
+    };
+    begin(Socket { stream: ReadToEnd::new(stream), unread: Bytes::copy_from_slice(&received), session }, script)
 }
 
 struct Socket<S> {
-    socket: WebSocketStream<FrameLimit<S>>,
+    stream: S,
+    /// The rest of the latest read. Each poll delivers one message, which bounds what decompression can make of it.
+    unread: Bytes,
+    session: SocketSession,
+}
+
+struct SocketSession {
+    frames: FrameReader,
+    message: PartialMessage,
+    /// The frames that are queued for sending.
+    out: Vec<u8>,
+    has_sent_close: bool,
     place: Arc<str>,
     call: ConnectionAttempt,
     is_finite: bool,
-    /// Messages queued for sending.
-    out: VecDeque<Message>,
 }
 
 impl<S: FeedStream> Source for Socket<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        if !self.out.is_empty()
+        if !self.session.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(reason));
         }
-        let lone = self.socket.get_mut().poll_lone_message(cx, |bytes| {
-            self.call.received_data();
-            take(Chunk { bytes, end: End::Record });
-        });
-        let message = match ready!(lone) {
-            Ok(true) => return Poll::Ready(Ok(())),
-            Ok(false) => ready!(Pin::new(&mut self.socket).poll_next(cx)),
-            Err(error) => Some(Err(Error::Io(error))),
+        let Socket { stream, unread, session } = self;
+        let rest = if unread.is_empty() {
+            let limit = MAX_READ_AHEAD_BYTES.saturating_add(session.frames.remaining() as usize);
+            let read = poll_read_at_most(limit, stream, cx, |it| session.receive(it, take).map(Bytes::copy_from_slice));
+            ready!(read).unwrap_or_else(|error| Err(session.connection_failed(&error.into())))
+        } else {
+            session.receive(unread, take).map(|rest| unread.slice_ref(rest))
         };
-        Poll::Ready(match message {
-            Some(Ok(Message::Close(frame))) => {
-                // Flush the close reply that the WebSocket library has queued.
-                let _gone = Pin::new(&mut self.socket).poll_flush(cx);
-                Err(self.closed(frame))
-            }
-            Some(Ok(message)) => {
-                if let Message::Text(_) | Message::Binary(_) = message {
-                    self.call.received_data();
-                    let end = self.socket.get_mut().delivered().map_or(End::Record, End::Oversized);
-                    take(Chunk { bytes: &message.into_data(), end });
-                }
-                // The WebSocket library replies to pings itself. The pong is sent on the next poll.
-                Ok(())
-            }
-            Some(Err(error)) => Err(self.connection_failed(&error)),
-            None => Err(self.closed(None)),
-        })
+        if session.has_sent_close {
+            let _gone = poll_send(stream, cx, &mut session.out);
+        }
+        Poll::Ready(rest.map(|rest| *unread = rest))
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // Send a close frame, because otherwise the server would see a broken connection. Do not wait for the server's
-        // reply.
-        let _sent = Pin::new(&mut self.socket).poll_close(cx);
+        // Without a close frame, the server would see a broken connection. Do not wait for its reply.
+        self.session.close(None);
+        let _sent = poll_send(&mut self.stream, cx, &mut self.session.out);
         Poll::Ready(())
     }
 
@@ -270,29 +259,21 @@ impl<S: FeedStream> Source for Socket<S> {
     }
 
     fn socket(&mut self) -> Option<&mut FeedSocket> {
-        Some(self.socket.get_mut().inner().socket())
+        Some(self.stream.socket())
     }
 }
 
 impl<S: FeedStream> DuplexSource for Socket<S> {
     fn send(&mut self, outgoing: Outgoing) {
-        self.out.push_back(match outgoing {
-            Outgoing::Text(text) => Message::text(text),
-            Outgoing::Ping => Message::Ping(Default::default()),
+        self.session.send(match outgoing {
+            Outgoing::Text(text) => Frame::message(text, OpCode::Data(Data::Text), true),
+            Outgoing::Ping => Frame::ping(Bytes::new()),
         });
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
-        let mut socket = Pin::new(&mut self.socket);
-        while !self.out.is_empty() {
-            let sent = ready!(socket.as_mut().poll_ready(cx))
-                .and_then(|()| self.out.pop_front().map_or(Ok(()), |message| socket.as_mut().start_send(message)));
-            if let Err(error) = sent {
-                return Poll::Ready(Err(self.connection_failed(&error)));
-            }
-        }
-        let flushed = ready!(socket.poll_flush(cx));
-        Poll::Ready(flushed.map_err(|error| self.connection_failed(&error)))
+        let sent = poll_send(&mut self.stream, cx, &mut self.session.out);
+        sent.map_err(|error| self.session.connection_failed(&error.into()))
     }
 
     fn has_messages(&self) -> bool {
@@ -300,7 +281,44 @@ impl<S: FeedStream> DuplexSource for Socket<S> {
     }
 }
 
-impl<S> Socket<S> {
+impl SocketSession {
+    /// Handles `input` up to the end of its first message, and returns the rest. Empty input is the end of the stream.
+    fn receive<'a>(&mut self, mut input: &'a [u8], take: &mut dyn FnMut(Chunk<'_>)) -> Result<&'a [u8], Reason> {
+        if input.is_empty() {
+            return Err(self.connection_failed(&ProtocolError::ResetWithoutClosingHandshake.into()));
+        }
+        loop {
+            match self.frames.next(&mut input, &mut self.out).map_err(|error| self.connection_failed(&error))? {
+                Some(FramePart::Data(piece, false)) => self.message.add(piece, self.frames.remaining(), false, |_| ()),
+                Some(FramePart::Data(piece, true)) => {
+                    self.call.received_data();
+                    self.message.add(piece, 0, true, take);
+                    return Ok(input);
+                }
+                Some(FramePart::Close(payload)) => {
+                    let frame = payload.split_first_chunk().map(|(code, reason)| CloseFrame {
+                        code: u16::from_be_bytes(*code).into(),
+                        reason: String::from_utf8_lossy(reason).into_owned().into(),
+                    });
+                    self.close(frame.as_ref().map(|frame| frame.code).filter(|code| code.is_allowed()));
+                    return Err(self.closed(frame));
+                }
+                None => return Ok(input),
+            }
+        }
+    }
+
+    fn send(&mut self, frame: Frame) {
+        if !self.has_sent_close {
+            write(frame, &mut self.out);
+        }
+    }
+
+    fn close(&mut self, code: Option<CloseCode>) {
+        self.send(Frame::close(code.map(|code| CloseFrame { code, reason: "".into() })));
+        self.has_sent_close = true;
+    }
+
     fn closed(&self, frame: Option<CloseFrame>) -> Reason {
         match frame.as_ref().map(|frame| frame.code) {
             Some(CloseCode::Normal) if self.is_finite => {
@@ -320,10 +338,7 @@ impl<S> Socket<S> {
     fn connection_failed(&self, error: &Error) -> Reason {
         let code = match error {
             // These errors occur when a server is killed or a load balancer drops the connection.
-            Error::Protocol(ProtocolError::ResetWithoutClosingHandshake)
-            | Error::Io(_)
-            | Error::ConnectionClosed
-            | Error::AlreadyClosed => {
+            Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) | Error::Io(_) => {
                 self.call.was_closed();
                 Code::SourceClosed
             }
