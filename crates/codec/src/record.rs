@@ -1,8 +1,8 @@
 //! The data that passes from a source to a sink: rows, rejected records, positions and batches.
 
 pub(crate) mod context;
-mod copy;
 pub(crate) mod identity;
+mod kept;
 pub(crate) mod originals;
 pub mod routing;
 mod shared;
@@ -18,12 +18,16 @@ use tenure_document::flow::spec::{Codec, DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MES
 
 pub use self::{
     context::{RejectedContext, RejectionStage, StoredDetails},
-    copy::BatchCopy,
     identity::{PositionTag, RecordHash},
+    kept::KeptBatch,
     originals::RejectionGuard,
     shared::{OpenRows, RowBytes},
 };
-use self::{originals::Originals, shared::SharedRange, tap::Tap};
+use self::{
+    originals::{OpenRecord, Originals},
+    shared::SharedRange,
+    tap::Tap,
+};
 
 /// Returns the maximum size of a message for `codec`, with or without compression. A message may contain many lines, so
 /// it may be larger than one record.
@@ -38,6 +42,7 @@ pub struct Position(pub CompactString);
 
 impl Position {
     /// Replaces the position, and reuses the memory of a long one.
+    #[inline]
     pub fn set(&mut self, text: &str) {
         self.0.clear();
         self.0.push_str(text);
@@ -72,10 +77,9 @@ pub struct Rows {
     originals: Option<Box<Originals>>,
     /// The place of the text, the cells and the spans of the originals, if they are in shared storage.
     shared: Option<SharedRange>,
+    guard: Option<RejectionGuard>,
+    record: OpenRecord,
 }
-
-/// Maximum room that [`Rows::reserve_first`] makes.
-const MAX_FIRST_ROW_BYTES: usize = 512;
 
 /// A cell as stored in [`Rows`]: its type, and the range of its value in the shared text.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -175,15 +179,6 @@ impl Rows {
         (0..self.len()).map(|at| self.row(at))
     }
 
-    /// If nothing has been allocated yet, makes room for the values and the original of a first record of `bytes`. The
-    /// batches of a slow feed have one row each, and would otherwise grow several times.
-    pub fn reserve_first(&mut self, bytes: usize) {
-        if self.text.capacity() == 0 && self.cells.is_empty() {
-            self.use_spare_buffers();
-            self.text.reserve((2 * bytes).min(MAX_FIRST_ROW_BYTES));
-        }
-    }
-
     /// Makes room for slightly more rows than `extent` describes, including the rows that were already added.
     pub fn reserve_like(&mut self, extent: Extent) {
         let more = |expected: usize, present: usize| (expected + expected / 8).saturating_sub(present);
@@ -200,15 +195,11 @@ impl Rows {
         }
     }
 
-    /// Returns the number of rows, and the bytes of values, that fit without another allocation.
+    /// Returns the number of rows, and an estimate of the bytes of their values, that fit without another allocation.
     pub fn capacity(&self) -> (usize, usize) {
-        if let Some(shared) = &self.shared {
-            return (self.len(), shared.text.len());
-        }
-        let Rows { text, cells, width, originals, .. } = self;
-        let copied = originals.as_ref().map_or(0, |originals| originals.copied.min(text.len()));
-        let for_originals = text.capacity().saturating_mul(copied) / text.len().max(1);
-        (cells.capacity() / (*width).max(1) as usize, text.capacity() - for_originals)
+        let rows = (self.cells.capacity() / self.width.max(1) as usize).max(self.len());
+        let (sample, text) = (self.len().min(8), self.text.capacity().max(self.size().text));
+        (rows, text.min(self.value_bytes(0..sample) as usize * rows / sample.max(1)))
     }
 
     /// Appends a row of `width` cells, which are [absent](Row::is_absent) until they are [`set`](Rows::set).
@@ -216,6 +207,9 @@ impl Rows {
     pub fn add(&mut self, width: usize) {
         debug_assert!(self.shared.is_none(), "shared rows are complete");
         debug_assert!(self.is_empty() || self.width as usize == width, "all rows have the same number of columns");
+        if self.cells.capacity() == 0 {
+            self.use_spare_buffers();
+        }
         (self.width, self.last) = (width as u32, self.text.len() as u32);
         self.cells.resize(self.cells.len() + width, StoredCell::ABSENT);
     }
@@ -250,8 +244,13 @@ impl Rows {
             Cell::Json(value) => (CellKind::Json, value),
         };
         let length = u32::try_from(value.len()).expect("a record has at most 64 MiB");
-        let start = self.text.len();
-        self.text.push_str(value);
+        let start = match self.record.find(value) {
+            Some(offset) => self.last as usize + offset,
+            None => {
+                self.text.push_str(value);
+                self.text.len() - value.len()
+            }
+        };
         self.cells[index] = StoredCell { kind, start, length };
     }
 
@@ -491,11 +490,13 @@ impl fmt::Debug for Ahead {
 
 impl Batch {
     /// Returns true if the batch contains nothing to commit.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.rejected.is_empty() && self.position.is_none() && self.replayed.is_empty()
     }
 
     /// True if the batch is written beside the feed. Its records can be read again, and say nothing about the feed.
+    #[inline]
     pub fn is_beside_feed(&self) -> bool {
         self.is_backfill || !self.replayed.is_empty()
     }
@@ -572,6 +573,7 @@ impl Rejected {
 
 impl Batch {
     /// Returns the approximate size of the batch in memory and on the wire, in bytes.
+    #[inline]
     pub fn weight(&self) -> usize {
         self.rows.total_weight()
             + self.rejected.iter().map(|r| r.raw.len() + r.error.len() + r.context_weight()).sum::<usize>()
@@ -619,13 +621,29 @@ mod tests {
     }
 
     #[test]
-    fn the_raw_record_is_copied_only_if_no_column_already_contains_it() {
+    fn the_values_within_a_record_are_not_copied_again_until_they_have_its_size() {
+        let (mut rows, record) = (Rows::default(), "[12,345]");
+        rows.add(4);
+        rows.begin_record(record);
+        let cells = [Cell::Number(&record[1..3]), Cell::Text("own"), Cell::Number(&record[4..7]), Cell::Json(record)];
+        cells.into_iter().enumerate().for_each(|(column, cell)| rows.set(column, cell));
+        rows.end_record();
+        rows.keep_original(record, None);
+        assert_eq!((&*rows.text, &rows), ("[12,345]own[12,345]", &Rows::from_iter([cells])));
+        // The record's memory may hold another text by now.
+        rows.replace(0, 1, Cell::Text(&record[..1]));
+        assert_eq!(rows.text, "[12,345]own[12,345][");
+    }
+
+    #[test]
+    fn the_raw_record_is_copied_only_if_the_row_does_not_begin_with_it() {
         let mut rows = Rows::default();
-        for (cell, record, copied) in [(Cell::Json("[1]"), "[1]", 0), (Cell::Text("abc"), "[2]", 3)] {
+        for (cell, record) in [(Cell::Json("[1]"), "[1]"), (Cell::Text("abc"), "[2]")] {
             rows.add(1);
             rows.set(0, cell);
-            assert_eq!(rows.keep_original(record, None), copied);
+            rows.keep_original(record, None);
         }
+        assert_eq!(rows.text, "[1]abc[2]");
         let original = |rows: &Rows, row| Rejected::of_row("bad", b"", rows, row).context.and_then(|it| it.original);
         assert_eq!([0, 1].map(|row| original(&rows, row)), [Some("[1]".into()), Some("[2]".into())]);
         rows.pop();

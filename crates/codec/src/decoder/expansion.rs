@@ -216,7 +216,8 @@ impl RowReader {
         }
         let decoded = match content {
             Content::Row | Content::NullRow => {
-                *max_weight += batch.rows.keep_original(text, index);
+                batch.rows.keep_original(text, index);
+                *max_weight += text.len();
                 return Ok(Decoded { rows: 1, ..Decoded::default() });
             }
             Content::Enclosing => Decoded::default(),

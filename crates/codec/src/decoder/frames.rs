@@ -65,6 +65,7 @@ impl FrameDecoder {
     }
 
     /// True if a column needs the time of arrival or a header, so that [`FrameDecoder::arrive`] must precede each chunk.
+    #[inline]
     pub fn wants_arrival(&self) -> bool {
         self.records.rows.arrival().is_some() || self.records.rows.arrived().is_some()
     }
@@ -102,6 +103,7 @@ impl FrameDecoder {
     }
 
     /// Returns what has been collected since [`FrameDecoder::collect_evidence`].
+    #[inline]
     pub fn evidence(&self) -> Option<&ResumeEvidence> {
         self.records.monitors.opening.as_ref().map(|opening| &opening.evidence)
     }
@@ -183,6 +185,7 @@ impl FrameDecoder {
     }
 
     /// Returns the problem, if any, that was detected in the upstream's messages since the last valid record.
+    #[inline]
     pub fn symptom(&self) -> Option<&Symptom> {
         self.records.observer.symptom()
     }

@@ -112,6 +112,7 @@ impl Monitors {
 
 impl FrameDecoder {
     /// Returns what has been learned about the flow's data. Move it to the flow's next decoder.
+    #[inline]
     pub fn monitor(&mut self) -> &mut DataMonitor {
         &mut self.records.monitors.data
     }
@@ -123,11 +124,13 @@ impl FrameDecoder {
     }
 
     /// Returns the numbers that the flow has received, if it declares `order: consecutive`.
+    #[inline]
     pub fn numbers(&mut self) -> Option<&mut NumberSequence> {
         Some(&mut self.records.monitors.numbering.as_mut()?.sequence)
     }
 
     /// Notes that all records so far are in the batch that is about to be written.
+    #[inline]
     pub fn submit(&mut self) {
         let monitors = &mut *self.records.monitors;
         if let Some(numbering) = &mut monitors.numbering {
@@ -157,6 +160,7 @@ impl FrameDecoder {
     }
 
     /// Returns the times of that batch's rows, if the flow has `supervision.lag`.
+    #[inline]
     pub fn submitted_times(&self) -> Option<BatchTimes> {
         Some(self.records.monitors.times.as_ref()?.submitted)
     }

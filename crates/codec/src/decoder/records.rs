@@ -73,8 +73,6 @@ pub(super) struct Records {
     /// of being filtered out. This is because a successful ingest response tells the sender that the entire body was
     /// kept.
     is_ingest: bool,
-    /// Whether the sink is a database, which can reject a row.
-    pub(super) keeps_originals: bool,
     /// Whether the sink needs to know where each message ends, because it can store a position within a batch.
     pub(super) notes_message_ends: bool,
     /// The number of messages to decode before another [run](super::run) is tried.
@@ -156,7 +154,6 @@ impl Records {
             observer: Observer::default(),
             max_record: spec.codec.max_record(),
             is_ingest: spec.source.capabilities().is_pushed,
-            keeps_originals: spec.sink.database().is_some(),
             notes_message_ends: matches!(spec.sink, Sink::Serve(_))
                 || matches!(&spec.sink, Sink::Http(http) if http.sends_single_records()),
             run_backoff: 0,
@@ -609,8 +606,9 @@ impl Records {
                     reading.batch.rows.pop();
                     return Some(NewRecord { has_row, is_late });
                 }
-                if self.keeps_originals {
-                    reading.max_weight += reading.batch.rows.keep_original(text, reading.index);
+                if self.rows.keeps_originals {
+                    reading.batch.rows.keep_original(text, reading.index);
+                    reading.max_weight += text.len();
                 }
                 reading.decoded.rows += 1;
                 reading.decoded.late += usize::from(is_late);

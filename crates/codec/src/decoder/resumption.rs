@@ -39,6 +39,7 @@ impl ConnectionContext {
 
 impl FrameDecoder {
     /// Returns what another decoder needs to decode the connection's next frame.
+    #[inline]
     pub fn context(&self) -> ConnectionContext {
         ConnectionContext {
             charset: self.charset.map(|charset| charset.name().into()),

@@ -21,6 +21,8 @@ const LATER_HEADER_MARK: char = '\u{feff}';
 #[derive(Debug)]
 pub(super) struct RowReader {
     pub(super) plan: Shared<Plan>,
+    /// Whether the sink is a database, which can reject a row.
+    pub(super) keeps_originals: bool,
     extras: Option<Box<RowExtras>>,
 }
 
@@ -45,12 +47,12 @@ impl RowReader {
         let arrived = spec.sink.columns().any(|it| it.column.lacks_year()).then_some(0);
         let has_extras = !params.is_empty() || arrival.is_some() || arrived.is_some() || plan.format.has_header();
         let extras = has_extras.then(|| Box::new(RowExtras { params, arrival, arrived, ..RowExtras::default() }));
-        RowReader { plan, extras }
+        RowReader { plan, keeps_originals: spec.sink.database().is_some(), extras }
     }
 
     /// Creates a reader whose rows have only the value at `pointer`.
     pub(super) fn of_field(spec: &Spec, pointer: &str) -> RowReader {
-        RowReader { plan: Plan::of_field(&spec.codec, pointer), extras: Some(Box::default()) }
+        RowReader { plan: Plan::of_field(&spec.codec, pointer), keeps_originals: false, extras: Some(Box::default()) }
     }
 
     /// Returns the columns that store the time of arrival or a header of the message, if there are any.
@@ -170,8 +172,10 @@ impl RowReader {
         rows: &mut Rows,
         max_weight: usize,
     ) -> Record<'t> {
-        rows.reserve_first(text.len());
         rows.add(self.plan.columns.len());
+        if self.keeps_originals {
+            rows.begin_record(text);
+        }
         let extra = self.plan.extra_cells;
         if extra > 0 {
             rows.widen(extra);
@@ -206,6 +210,7 @@ impl RowReader {
             Err(error) => Record { mark: None, content: Content::Invalid(error) },
         };
         rows.narrow(extra);
+        rows.end_record();
         record
     }
 

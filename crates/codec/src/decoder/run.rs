@@ -123,7 +123,7 @@ impl Records {
             return None;
         }
         self.monitors.note_row(&self.rows, text, &batch.rows);
-        if self.keeps_originals {
+        if self.rows.keeps_originals {
             batch.rows.keep_original(text, None);
         }
         record

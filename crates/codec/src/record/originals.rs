@@ -1,6 +1,7 @@
 //! Keeps the record from which each row was made, in case the table rejects the row.
 //!
-//! A record is appended to the buffer that holds the rows' values, unless one of the values is the entire record.
+//! A record is copied to the buffer that holds the rows' values before it is decoded. Most of its values are then only
+//! ranges of that copy.
 
 use std::{ops::Range, sync::Arc};
 
@@ -36,9 +37,28 @@ pub(super) struct Originals {
     spans: Vec<OriginalSpan>,
     sections: Vec<RowSection>,
     arrival: Option<ArrivalKeys>,
-    guard: Option<RejectionGuard>,
-    /// The number of bytes that were appended to the rows' buffer.
-    pub(super) copied: usize,
+}
+
+/// The record that is being decoded into the last row, whose text begins with a copy of it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct OpenRecord {
+    address: usize,
+    length: u32,
+    /// How many more bytes of values may refer to the copy. A sink encodes each value by itself, so the rows'
+    /// [weight](Rows::weight) must grow with any further ones.
+    room: u32,
+}
+
+impl OpenRecord {
+    /// Returns the offset of a value that is borrowed from the record, if the value needs no copy of its own.
+    #[inline(always)]
+    pub(super) fn find(&mut self, value: &str) -> Option<usize> {
+        let (offset, room) = (value.as_ptr().addr().wrapping_sub(self.address), self.room as usize);
+        (value.len() <= room && offset <= self.length as usize - value.len()).then(|| {
+            self.room -= value.len() as u32;
+            offset
+        })
+    }
 }
 
 /// The place of a record in the rows' buffer, and its index in an `each` array.
@@ -75,12 +95,11 @@ impl Originals {
     }
 
     /// Returns a copy of everything else, unless there is nothing else.
+    #[inline]
     pub(super) fn without_spans(&self) -> Option<Box<Originals>> {
-        let Originals { spans: _, sections, arrival, guard, copied: _ } = self;
-        (!sections.is_empty() || arrival.is_some() || guard.is_some()).then(|| {
-            let (sections, arrival, guard) = (sections.clone(), arrival.clone(), guard.clone());
-            Box::new(Originals { sections, arrival, guard, ..Originals::default() })
-        })
+        let Originals { spans: _, sections, arrival } = self;
+        (!sections.is_empty() || arrival.is_some())
+            .then(|| Box::new(Originals { spans: Vec::new(), sections: sections.clone(), arrival: arrival.clone() }))
     }
 
     /// Joins the results of [`Originals::without_spans`] and [`Originals::spans`].
@@ -94,21 +113,30 @@ impl Originals {
 }
 
 impl Rows {
-    /// Keeps `record` as the original of the last row. Returns the number of bytes that were copied.
+    /// Copies `record` to the start of the row that was just added. It must stay borrowed until [`Rows::end_record`].
     #[inline]
-    pub(crate) fn keep_original(&mut self, record: &str, index: Option<u32>) -> usize {
-        let (row, text) = (self.len() - 1, &mut self.text);
-        let cells = &self.cells[self.cells.len() - self.width as usize..];
-        let is_record = |start: usize| text.as_bytes()[start..].starts_with(record.as_bytes());
-        let shared = cells.iter().find(|cell| cell.length as usize == record.len() && is_record(cell.start));
-        let (start, copied) = shared.map_or((text.len(), record), |cell| (cell.start, ""));
-        text.push_str(copied);
-        let originals = self.originals.get_or_insert_with(spare_originals);
-        originals.copied += copied.len();
-        originals.spans.resize(row, OriginalSpan { start: ABSENT, length: 0, index: ABSENT });
-        let (start, index) = (u32::try_from(start).unwrap_or(ABSENT), index.unwrap_or(ABSENT));
-        originals.spans.push(OriginalSpan { start, length: record.len() as u32, index });
-        copied.len()
+    pub(crate) fn begin_record(&mut self, record: &str) {
+        let length = u32::try_from(record.len()).expect("a record has at most 64 MiB");
+        self.record = OpenRecord { address: record.as_ptr().addr(), length, room: length };
+        self.text.push_str(record);
+    }
+
+    #[inline]
+    pub(crate) fn end_record(&mut self) {
+        self.record = OpenRecord::default();
+    }
+
+    /// Keeps `record` as the original of the last row.
+    #[inline]
+    pub(crate) fn keep_original(&mut self, record: &str, index: Option<u32>) {
+        let (row, mut start) = (self.len() - 1, self.last);
+        if !self.text.as_bytes()[start as usize..].starts_with(record.as_bytes()) {
+            start = u32::try_from(self.text.len()).unwrap_or(ABSENT);
+            self.text.push_str(record);
+        }
+        let spans = &mut self.originals.get_or_insert_with(spare_originals).spans;
+        spans.resize(row, OriginalSpan { start: ABSENT, length: 0, index: ABSENT });
+        spans.push(OriginalSpan { start, length: record.len() as u32, index: index.unwrap_or(ABSENT) });
     }
 
     /// Notes what surrounded the originals of the rows that were added after `since`. `message` has the text before and
@@ -132,13 +160,12 @@ impl Rows {
             return;
         }
         let (message, nesting) = message.unzip();
-        let (text, size) = (&mut self.text, message.map_or(0, |[before, after]| before.len() + after.len()));
+        let text = &mut self.text;
         let mut append = |part: &str| {
             text.push_str(part);
             text.len() - part.len()..text.len()
         };
         let message = message.map(|[before, after]| [append(before), append(after)]);
-        originals.copied += size;
         originals.sections.push(RowSection {
             first_row: since.cells / self.width as usize,
             header: header.cloned(),
@@ -165,7 +192,7 @@ impl Rows {
 
     /// Passes each of these rows that the table rejects through `guard`, before it is stored as a rejected record.
     pub fn guard_rejections(&mut self, guard: RejectionGuard) {
-        self.originals.get_or_insert_default().guard = Some(guard);
+        self.guard = Some(guard);
     }
 
     /// Like [`Rows::weight`], but includes the index of the originals.
@@ -213,7 +240,7 @@ impl Rejected {
     pub fn of_row(error: impl Into<Box<str>>, raw: &[u8], rows: &Rows, row: usize) -> Rejected {
         let (stage, context) = (RejectionStage::Table, rows.context(row).map(Box::new));
         let mut record = Rejected { stage, context, ..Rejected::valid(error, raw) };
-        rows.originals.iter().flat_map(|it| &it.guard).for_each(|guard| guard(&mut record));
+        rows.guard.iter().for_each(|guard| guard(&mut record));
         record
     }
 }

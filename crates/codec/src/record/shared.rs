@@ -57,6 +57,7 @@ enum BytesPlace {
     Shared(Arc<OnceLock<Storage>>, Range<u32>),
 }
 
+#[inline]
 fn read(storage: &OnceLock<Storage>) -> &Storage {
     storage.get().expect("shared rows are read only after they are sealed")
 }
@@ -101,14 +102,9 @@ impl OpenRows {
     }
 
     /// Moves a complete encoding to the shared storage, unless it is shared already.
-    pub fn take_bytes(&mut self, RowBytes(place): &mut RowBytes) {
-        let BytesPlace::Own(own) = place else { return };
-        let (range, mut own) = (append(&mut self.storage.bytes, own), take(own));
-        *place = BytesPlace::Shared(Arc::clone(&self.sealed), range);
-        if own.capacity() <= MAX_SPARE_BYTES {
-            own.clear();
-            SPARE_BYTES.set(own);
-        }
+    pub fn take_bytes(&mut self, bytes: &mut RowBytes) {
+        let BytesPlace::Own(own) = &bytes.0 else { return };
+        *bytes = RowBytes(BytesPlace::Shared(Arc::clone(&self.sealed), append(&mut self.storage.bytes, own)));
     }
 
     /// Makes the contents readable, and starts new storage.
@@ -146,9 +142,11 @@ impl SharedRange {
 }
 
 impl Rows {
-    /// Takes the thread's spare buffers. The rows must be empty.
+    /// Takes the thread's spare buffers, unless the rows have buffers already.
     pub(super) fn use_spare_buffers(&mut self) {
-        (self.text, self.cells) = SPARE_ROWS.take();
+        if self.text.capacity() == 0 {
+            (self.text, self.cells) = SPARE_ROWS.take();
+        }
     }
 
     /// Makes cloning the rows cheap, without copying them. Only [`Rows::replace`] may change them afterwards.
@@ -158,7 +156,7 @@ impl Rows {
         }
         // A clone would otherwise keep a buffer that was reserved for many more rows.
         let spare = self.text.capacity() + self.cells.capacity() * size_of::<StoredCell>() - self.weight();
-        if spare > self.weight() + 2 * super::MAX_FIRST_ROW_BYTES {
+        if spare > self.weight() + MAX_SPARE_BYTES {
             *self = self.clone();
         }
         let (text, cells) = (take(&mut self.text), take(&mut self.cells));
@@ -200,6 +198,7 @@ impl RowBytes {
     }
 
     /// Returns the number of bytes.
+    #[inline]
     pub fn size(&self) -> usize {
         match &self.0 {
             BytesPlace::Own(own) => own.len(),
@@ -208,7 +207,20 @@ impl RowBytes {
     }
 }
 
+impl Drop for RowBytes {
+    fn drop(&mut self) {
+        if let BytesPlace::Own(own) = &mut self.0
+            && own.capacity() <= MAX_SPARE_BYTES
+        {
+            own.clear();
+            // A thread that is exiting has no spare buffer any more.
+            let _exiting = SPARE_BYTES.try_with(|spare| spare.set(take(own)));
+        }
+    }
+}
+
 impl AsRef<[u8]> for RowBytes {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         match &self.0 {
             BytesPlace::Own(own) => own,
@@ -235,7 +247,6 @@ mod tests {
         let mut rows = Rows::default();
         for (record, has_original) in records {
             let before = rows.extent();
-            rows.reserve_first(record.len());
             rows.add(width);
             rows.set(width - 1, record::Cell::Text(&record.to_uppercase()));
             if *has_original {

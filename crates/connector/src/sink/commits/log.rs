@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tenure_codec::record::{Batch, BatchCopy, Position, PositionTag};
+use tenure_codec::record::{Batch, KeptBatch, Position, PositionTag};
 use tenure_document::moment::Moment;
 use tenure_flow_rules::gap::LostCommits;
 
@@ -19,7 +19,7 @@ pub(super) struct CommitLog {
     /// One entry for each of the latest batches, up to `seq`.
     counts: VecDeque<CommitCount>,
     /// Copies of the latest of those batches.
-    copies: VecDeque<BatchCopy>,
+    copies: VecDeque<KeptBatch>,
     /// The memory that `copies` uses.
     bytes: usize,
     /// The last position of the batches before `copies`.
@@ -27,7 +27,7 @@ pub(super) struct CommitLog {
     /// The tag of the last of those batches.
     tag: PositionTag,
     /// The batch after `seq`, while it may or may not be stored.
-    unconfirmed: Option<Box<Submitted>>,
+    unconfirmed: Option<Submitted>,
 }
 
 /// A slow feed has one of these for each record, so it is small.
@@ -42,7 +42,7 @@ struct CommitCount {
 struct Submitted {
     at: Moment,
     /// The batch, or only its position if there was no room for it.
-    copy: BatchCopy,
+    copy: KeptBatch,
     is_complete: bool,
     /// See [`Batch::is_beside_feed`]. If such a batch is lost, its records are still rejected, or are fetched again.
     is_replay: bool,
@@ -80,19 +80,20 @@ impl CommitLog {
         }
         let (is_replay, fits) = (batch.is_beside_feed(), batch.weight() <= room);
         let copy = if fits && !is_replay {
-            BatchCopy::of(batch)
+            KeptBatch::of(batch)
         } else {
-            BatchCopy::of_position(batch.position.clone(), batch.tag)
+            KeptBatch::of_position(batch.position.clone(), batch.tag)
         };
         let is_complete = fits || is_replay;
-        self.unconfirmed = Some(Box::new(Submitted { at: now, copy, is_complete, is_replay }));
+        self.unconfirmed = Some(Submitted { at: now, copy, is_complete, is_replay });
     }
 
     /// Notes that the sink has stored the batch `seq`, which had this many `records` if that is known. The copies may
     /// then use `room` bytes.
     pub(super) fn confirm(&mut self, seq: u64, records: Option<u64>, room: usize) {
-        let Some(submitted) = self.unconfirmed.take() else { return self.restart_at(seq) };
-        let Submitted { at, copy, is_complete, is_replay } = *submitted;
+        let Some(Submitted { at, copy, is_complete, is_replay }) = self.unconfirmed.take() else {
+            return self.restart_at(seq);
+        };
         self.seq = seq;
         self.counts.push_back(CommitCount::new(if is_replay { Some(0) } else { records }, at));
         self.bytes += copy.size();
@@ -124,7 +125,7 @@ impl CommitLog {
     pub(super) fn forget_contents(&mut self) {
         (self.copies, self.bytes, self.position) = (VecDeque::new(), 0, None);
         if let Some(submitted) = &mut self.unconfirmed {
-            (submitted.copy, submitted.is_complete) = (BatchCopy::of(&mut Batch::default()), false);
+            (submitted.copy, submitted.is_complete) = (KeptBatch::of(&mut Batch::default()), false);
         }
     }
 
@@ -157,7 +158,7 @@ impl CommitLog {
         self.seq -= batches;
         // Without their position, the jump to the next record would be counted as a second loss.
         if let Some(position) = self.position.take_if(|_| batches > 0) {
-            let copy = BatchCopy::of_position(Some(position), self.tag);
+            let copy = KeptBatch::of_position(Some(position), self.tag);
             self.counts.insert(start, CommitCount::new(Some(0), now));
             self.bytes += copy.size();
             self.copies.push_front(copy);
@@ -170,7 +171,7 @@ impl CommitLog {
     /// Returns the batch that follows the sink's batch `seq`, unless the sink has all of them.
     pub(super) fn copy_after(&self, seq: u64) -> Option<Batch> {
         let behind = usize::try_from(self.seq.checked_sub(seq)?).ok()?;
-        self.copies.get(self.copies.len().checked_sub(behind)?).map(BatchCopy::to_batch)
+        self.copies.get(self.copies.len().checked_sub(behind)?).map(KeptBatch::to_batch)
     }
 
     pub(super) fn restart_at(&mut self, seq: u64) {
@@ -239,7 +240,7 @@ mod tests {
 
     #[test]
     fn the_copies_never_exceed_their_room() {
-        let room = 3 * BatchCopy::of(&mut batch(10)).size();
+        let room = 3 * KeptBatch::of(&mut batch(10)).size();
         let mut log = log(10, room);
         assert_eq!(log.copies.len(), 3);
         log.submit(11, &mut batch(11), 10, second(11));

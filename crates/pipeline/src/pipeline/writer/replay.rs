@@ -62,7 +62,7 @@ enum ReplayStep {
     Reading(BoxFuture<'static, Result<Page, Reason>>),
     Pausing(BoxFuture<'static, ()>),
     /// The batch is ready. The number counts its filtered records.
-    Ready(Batch, u64),
+    Ready(Box<Batch>, u64),
     Writing {
         records: usize,
         filtered: u64,
@@ -119,7 +119,8 @@ impl RejectedReplay {
             batch.rows.guard_rejections(guard);
         }
         batch.rejected.extend(remainder);
-        (!replayed.is_empty()).then(|| ReplayStep::Ready(Batch { replayed: replayed.into(), ..batch }, filtered))
+        (!replayed.is_empty())
+            .then(|| ReplayStep::Ready(Box::new(Batch { replayed: replayed.into(), ..batch }), filtered))
     }
 
     /// Replays `count` copies of a record. Returns the number of copies that do not fit into the batch.
@@ -220,7 +221,7 @@ impl Writer {
                 },
                 ReplayStep::Ready(..) if self.writes.in_flight().is_some() => return None,
                 ReplayStep::Ready(batch, filtered) => {
-                    let batch = std::mem::take(batch);
+                    let batch = std::mem::take(&mut **batch);
                     let (records, filtered) = (batch.rows.len() + batch.rejected.len(), *filtered);
                     replay.step = ReplayStep::Writing { records, filtered };
                     return Some(batch);

@@ -1,19 +1,20 @@
-//! A copy of a batch that is kept for some time after the commit.
+//! A batch that is kept for some time after its commit, in case the sink loses that commit.
 
-use super::{Batch, Position, PositionTag, Rows, StoredCell, originals::Originals};
+use super::{Batch, Position, PositionTag, RejectionGuard, RowBytes, Rows, StoredCell, originals::Originals};
 
 /// Maximum weight of a batch that is packed into one allocation. A larger one shares the rows' buffers instead.
 const MAX_PACKED_BYTES: usize = 4096;
-/// The memory that a copy with shared rows uses in addition to its [weight](Batch::weight).
+/// The memory that a batch with shared rows uses in addition to its [weight](Batch::weight).
 const SHARED_OVERHEAD_BYTES: usize = 512;
 
-/// The contents of a batch, without anything that concerns only its first write.
-pub struct BatchCopy(Form);
+/// The records of a batch and the ranges of their values, without anything that concerns only its first write.
+pub struct KeptBatch(Form);
 
 enum Form {
     /// A slow feed has a batch for each record, whose buffers would be several times as large as their contents.
     Packed {
         bytes: Box<[u8]>,
+        guard: Option<RejectionGuard>,
         shared_context: Option<Box<Originals>>,
     },
     Shared(Box<Batch>),
@@ -22,31 +23,30 @@ enum Form {
 /// The start of a packed copy: the position and the tag.
 type Head<'b> = (Option<&'b str>, PositionTag);
 
-impl BatchCopy {
+impl KeptBatch {
     /// Copies a batch of the feed. No rows may be added to it afterwards.
-    pub fn of(batch: &mut Batch) -> BatchCopy {
+    pub fn of(batch: &mut Batch) -> KeptBatch {
         let is_plain = batch.rejected.is_empty() && batch.message_ends.is_none() && !batch.is_beside_feed();
         if !is_plain || batch.weight() > MAX_PACKED_BYTES {
             batch.rows.share();
-            return BatchCopy(Form::Shared(Box::new(Batch {
+            return KeptBatch(Form::Shared(Box::new(Batch {
                 may_wait: false,
                 tap: Default::default(),
                 ..batch.clone()
             })));
         }
-        let ((text, cells), Rows { width, originals, .. }) = (batch.rows.values(), &batch.rows);
+        let ((text, cells), Rows { width, originals, guard, .. }) = (batch.rows.values(), &batch.rows);
         let head: Head<'_> = (batch.position.as_ref().map(|position| &*position.0), batch.tag);
         let contents = (head, batch.is_during_replay, text, cells, width, batch.rows.spans());
-        let mut packed = Vec::with_capacity(text.len() + 8 * cells.len() + 64);
-        postcard::to_extend(&contents, &mut packed).expect("plain values can be serialised");
-        // A new allocation has no spare room, unlike one that is shrunk.
-        let bytes = Box::from(packed.as_slice());
-        BatchCopy(Form::Packed { bytes, shared_context: originals.as_deref().and_then(Originals::without_spans) })
+        let mut buffer = RowBytes::empty();
+        postcard::to_extend(&contents, buffer.buffer()).expect("plain values can be serialised");
+        let shared_context = originals.as_deref().and_then(Originals::without_spans);
+        KeptBatch(Form::Packed { bytes: buffer.as_ref().into(), guard: guard.clone(), shared_context })
     }
 
     /// Returns a copy that has no records.
-    pub fn of_position(position: Option<Position>, tag: PositionTag) -> BatchCopy {
-        BatchCopy::of(&mut Batch { position, tag, ..Batch::default() })
+    pub fn of_position(position: Option<Position>, tag: PositionTag) -> KeptBatch {
+        KeptBatch::of(&mut Batch { position, tag, ..Batch::default() })
     }
 
     /// Returns the batch's position and tag.
@@ -60,8 +60,8 @@ impl BatchCopy {
     /// Returns the approximate memory that the copy uses, in bytes.
     pub fn size(&self) -> usize {
         match &self.0 {
-            Form::Packed { bytes, shared_context } => {
-                size_of::<BatchCopy>() + bytes.len() + shared_context.as_deref().map_or(0, Originals::size)
+            Form::Packed { bytes, shared_context, .. } => {
+                size_of::<KeptBatch>() + bytes.len() + shared_context.as_deref().map_or(0, Originals::size)
             }
             Form::Shared(batch) => {
                 batch.weight() + batch.rows.shared.as_ref().map_or(0, |rows| rows.spare_bytes()) + SHARED_OVERHEAD_BYTES
@@ -71,13 +71,14 @@ impl BatchCopy {
 
     /// Returns a batch with which the contents can be written again.
     pub fn to_batch(&self) -> Batch {
-        let (bytes, context) = match &self.0 {
-            Form::Packed { bytes, shared_context } => (bytes, shared_context.clone()),
+        let (bytes, guard, context) = match &self.0 {
+            Form::Packed { bytes, guard, shared_context } => (bytes, guard.clone(), shared_context.clone()),
             Form::Shared(batch) => return Batch::clone(batch),
         };
         let ((position, tag), is_during_replay, text, cells, width, spans): (Head<'_>, _, _, Vec<StoredCell>, _, _) =
             postcard::from_bytes(bytes).expect(PACKED_HERE);
-        let rows = Rows { text, cells, width, originals: Originals::with_spans(context, spans), ..Rows::default() };
+        let rows =
+            Rows { text, cells, width, guard, originals: Originals::with_spans(context, spans), ..Rows::default() };
         Batch { rows, position: position.map(|text| Position(text.into())), tag, is_during_replay, ..Batch::default() }
     }
 }
@@ -117,7 +118,7 @@ mod tests {
             if has_guard {
                 batch.rows.guard_rejections(Arc::new(|rejected| rejected.error = "guarded".into()));
             }
-            let copy = BatchCopy::of(&mut batch);
+            let copy = KeptBatch::of(&mut batch);
             prop_assert_eq!(copy.position(), (batch.position.as_ref().map(|it| &*it.0), batch.tag));
             let again = copy.to_batch();
             prop_assert_eq!(&again, &batch);
