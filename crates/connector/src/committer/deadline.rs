@@ -10,7 +10,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::grant::Validity;
 
-use super::{Committer, Effect, Group, Payload, Ticket, entry::Entry};
+use super::{Committer, Effect, Group, Lane, Payload, Ticket, entry::Entry};
 use crate::sink::Written;
 
 impl<P: Payload> Committer<P> {
@@ -86,23 +86,14 @@ impl<P: Payload> Committer<P> {
     }
 
     pub(super) fn free(&mut self, flow: &FlowId) {
-        let Some(lane) = self.flows.get_mut(flow) else { return };
+        let Some((flow, mut lane)) = self.flows.remove_entry(flow) else { return };
         if !self.withdrawn.is_empty() {
             self.withdrawn.remove(&lane.active);
         }
-        match lane.next.pop_front() {
-            Some(next) => {
-                lane.active = next.submission.ticket;
-                self.pace.hurry();
-                self.push_ready(next);
-            }
-            None => {
-                match self.tables.get_mut(&lane.target) {
-                    Some(flows) if *flows > 1 => *flows -= 1,
-                    _ => drop(self.tables.remove(&lane.target)),
-                }
-                self.flows.remove(flow);
-            }
+        if let Some(next) = lane.next.pop_front() {
+            self.flows.insert(flow, Lane { active: next.submission.ticket, ..lane });
+            self.pace.hurry();
+            self.push_ready(next);
         }
     }
 }

@@ -7,12 +7,32 @@ use tenure_codec::record::PositionTag;
 use tenure_document::moment::Moment;
 
 use super::{
-    BatchId, Committer, Effect, Group, MAX_BYTES, MAX_FLOWS, MAX_TABLES, Nonce, Open, Payload, Work, WorkResult,
-    WorkState,
+    BatchId, Committer, Effect, Group, MAX_BYTES, MAX_FLOWS, MAX_TABLES, Nonce, Open, Payload, Target, Work,
+    WorkResult, WorkState,
     deadline::Deadlines,
     entry::{Entry, Round},
 };
 use crate::sink::Written;
+
+/// Counts tables. Most batches are for the table of the previous one, and need no lookup.
+#[derive(Default)]
+pub(super) struct TableSet {
+    all: HashSet<Target>,
+    latest: Option<Target>,
+}
+
+impl TableSet {
+    #[inline]
+    pub(super) fn add(&mut self, target: &Target) {
+        if self.latest.as_ref().is_none_or(|latest| !Arc::ptr_eq(latest, target)) {
+            self.all.insert(Arc::clone(self.latest.insert(Arc::clone(target))));
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.all.len()
+    }
+}
 
 impl<P: Payload> Committer<P> {
     pub(super) fn dispatch(&mut self, now: Moment, out: &mut Vec<Effect<P>>) {
@@ -73,8 +93,8 @@ impl<P: Payload> Committer<P> {
     }
 
     fn compose(&mut self) -> Group<P> {
-        let (mut rows, mut bytes, mut tables) = (0, 0, HashSet::new());
-        let mut entries = Vec::new();
+        let (mut rows, mut bytes, mut tables) = (0, 0, TableSet::default());
+        let mut entries = Vec::with_capacity(self.ready.len().min(MAX_FLOWS));
         while let Some(entry) = self.ready.front() {
             if self.withdrawn.contains(&entry.submission.ticket) {
                 let gone = self.pop_ready();
@@ -83,11 +103,9 @@ impl<P: Payload> Committer<P> {
             }
             rows += entry.submission.load.rows();
             bytes += entry.submission.load.weight();
-            let routed = entry.submission.load.routed_targets();
-            if !routed.is_empty() {
-                tables.extend(routed.iter().cloned());
-            } else if self.tables.len() > MAX_TABLES {
-                tables.insert(Arc::clone(&entry.submission.target));
+            match entry.submission.load.routed_targets() {
+                [] => tables.add(&entry.submission.target),
+                routed => routed.iter().for_each(|target| tables.add(target)),
             }
             let fits = rows <= self.pace.max_rows
                 && bytes <= MAX_BYTES

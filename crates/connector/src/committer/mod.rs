@@ -32,7 +32,7 @@ mod quarantine;
 mod shared_batch;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashSet, VecDeque, hash_map},
     sync::Arc,
     time::Duration,
 };
@@ -280,8 +280,6 @@ pub struct Committer<P> {
     quarantine: Quarantine,
     last_was_suspect: bool,
     pace: Pace,
-    /// The number of flows in `flows` that write to each table.
-    tables: HashMap<Target, usize>,
     /// The number of tables that had batches in the committer when the last transaction ended.
     recent_tables: usize,
 }
@@ -290,8 +288,6 @@ pub struct Committer<P> {
 #[derive(Debug)]
 struct Lane<P> {
     active: Ticket,
-    /// The table under which the flow is counted in [`Committer::tables`].
-    target: Target,
     /// The flow's queued submissions, which arrived while an earlier one was being processed.
     next: VecDeque<Entry<P>>,
 }
@@ -349,7 +345,6 @@ impl<P: Payload> Committer<P> {
             quarantine: Quarantine::default(),
             last_was_suspect: false,
             pace: Pace::new(),
-            tables: HashMap::default(),
             recent_tables: 0,
         }
     }
@@ -422,13 +417,10 @@ impl<P: Payload> Committer<P> {
             self.pace.hurry();
         }
         let entry = Entry::new(now, submission);
-        match self.flows.get_mut(&entry.submission.flow) {
-            Some(lane) => lane.next.push_back(entry),
-            None => {
-                let target = Arc::clone(&entry.submission.target);
-                *self.tables.entry(Arc::clone(&target)).or_default() += 1;
-                let lane = Lane { active: entry.submission.ticket, target, next: VecDeque::new() };
-                self.flows.insert(entry.submission.flow.clone(), lane);
+        match self.flows.entry(entry.submission.flow.clone()) {
+            hash_map::Entry::Occupied(lane) => lane.into_mut().next.push_back(entry),
+            hash_map::Entry::Vacant(place) => {
+                place.insert(Lane { active: entry.submission.ticket, next: VecDeque::new() });
                 self.push_ready(entry);
             }
         }

@@ -12,6 +12,7 @@ use super::{
     BatchId, Committer, Effect, Fault, Group, Nonce, Open, Outage, Payload, RETRY_TIMEOUT, RowRejection, StoredFence,
     Target, Ticket, Work, WorkResult, WorkState, backoff,
     bisect::{Next, ProbeError},
+    dispatch::TableSet,
     entry::{Entry, Round},
 };
 use crate::sink::{BatchAdvice, Written};
@@ -33,11 +34,13 @@ impl<P: Payload> Committer<P> {
         }
         if matches!((&stage, &result), (WorkState::Committing(_), WorkResult::Done { .. } | WorkResult::Ambiguous(_))) {
             let rows = entries.iter().map(|entry| entry.submission.load.rows()).sum();
-            // This may overestimate the transaction's tables, but is cheaper than counting them.
-            let tables = self.tables.len().min(entries.len());
-            self.pace.adapt(rows, tables, now.since(since));
+            let mut tables = TableSet::default();
+            entries.iter().for_each(|entry| tables.add(&entry.submission.target));
+            self.pace.adapt(rows, tables.len(), now.since(since));
             self.pace.committed(now.since(since));
-            self.recent_tables = self.tables.len();
+            let others = self.open.values().flat_map(|open| &open.entries).chain(&self.ready);
+            others.chain(self.suspects.iter().flatten()).for_each(|entry| tables.add(&entry.submission.target));
+            self.recent_tables = tables.len();
         }
         let round = Round { now, writer, suspect };
         match stage {
