@@ -8,11 +8,11 @@
 //! Batches are written one at a time, and each write needs a permit, which shows that the node may still write. A record
 //! is acknowledged, or released from the backlog, only after the sink has confirmed it.
 
-mod carry_over;
 mod driven;
 mod feed;
 pub mod memory;
 mod parts;
+mod previous_run;
 mod reader;
 mod repair;
 mod running;
@@ -45,7 +45,7 @@ pub fn run(parts: Parts) -> impl Future<Output = Exit> + Send {
 }
 
 /// Like [`run`], for a flow that has a backlog.
-pub fn run_buffered(parts: Parts, mut feed: LiveFeed) -> BoxFuture<'static, Exit> {
+pub fn run_buffered(parts: Parts, feed: LiveFeed) -> BoxFuture<'static, Exit> {
     if feed.is_live() && parts.spec.continuity.is_some() {
         return Box::pin(async move {
             let exit = running::run(start::start(parts.clone(), Some(feed)), None).await;
@@ -57,7 +57,7 @@ pub fn run_buffered(parts: Parts, mut feed: LiveFeed) -> BoxFuture<'static, Exit
             exit
         });
     }
-    let candidate = feed.shard.take().map(Shard::candidate);
+    let candidate = feed.shard(&parts.spec).map(Shard::candidate);
     Box::pin(running::run(start::start(parts, Some(feed)), candidate))
 }
 

@@ -6,15 +6,14 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tenure_connector::sink::commits::Commits;
 use tenure_document::id::FlowId;
 use tenure_flow_rules::file_pace::BufferUse;
 
-use super::carry_over::CarryOvers;
+use super::previous_run::PreviousRun;
 
 /// Maximum total bytes of records that the flows of a node may buffer. Encoded copies of the records double the real
 /// memory use. Each flow also has a much smaller limit of its own, so this total only matters when many flows wait for
@@ -33,21 +32,9 @@ struct SharedBudget {
     held: AtomicUsize,
     /// The number of running flows whose batches become files.
     file_flows: AtomicUsize,
-    /// For each flow whose last batch failed, the batch size with which it restarts.
-    windows: Mutex<HashMap<FlowId, FirstWindow>>,
     copies: OnceLock<MemoryBudget>,
-    carry_overs: CarryOvers,
+    previous_runs: Mutex<HashMap<FlowId, PreviousRun>>,
     commits: Arc<Commits>,
-}
-
-/// The batch size limit with which a flow restarts after a failed write.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct FirstWindow {
-    pub(super) records: usize,
-    /// For how long the limit must not grow.
-    pub(super) held_for: Duration,
-    /// Whether the first batch waits for more records, because it must not end where the failed one did.
-    pub(super) awaits_more: bool,
 }
 
 impl Default for MemoryBudget {
@@ -73,19 +60,8 @@ impl MemoryBudget {
         self.held() >= self.0.limit
     }
 
-    /// Sets the batch size that the flow uses when it next starts. This is called after a batch has failed, because a
-    /// batch of the same size might fail on every retry.
-    pub(super) fn set_window(&self, flow: &FlowId, window: FirstWindow) {
-        self.0.windows.lock().insert(flow.clone(), window);
-    }
-
-    /// Returns the batch size that the flow must start with, if one has been set.
-    pub(super) fn take_window(&self, flow: &FlowId) -> Option<FirstWindow> {
-        self.0.windows.lock().remove(flow)
-    }
-
-    pub(super) fn carry_overs(&self) -> &CarryOvers {
-        &self.0.carry_overs
+    pub(super) fn previous_runs(&self) -> MutexGuard<'_, HashMap<FlowId, PreviousRun>> {
+        self.0.previous_runs.lock()
     }
 
     pub(crate) fn commits(&self) -> &Arc<Commits> {
@@ -125,6 +101,10 @@ impl Share {
             self.memory.0.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
             self.held = bytes;
         }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.held
     }
 
     /// See [`BufferUse::is_file_full`].

@@ -148,7 +148,7 @@ impl Pipeline {
 
     /// True if the pipeline only reads an open connection, and writes its rows.
     pub(super) fn is_steady(&self) -> bool {
-        self.writer.ending.is_none() && self.feed.state().is_open
+        self.writer.ending.is_none() && self.feed.stage().is_open()
     }
 
     /// Returns when the pipeline must take a step, even if nothing wakes it. The sink checks the node's session during
@@ -211,7 +211,7 @@ impl Pipeline {
     #[inline]
     fn poll_commit(&mut self, cx: &mut Context<'_>) -> Result<(), Exit> {
         let Pipeline { parts, feed, writer, .. } = self;
-        if writer.poll_commit(cx, feed.state(), parts)? {
+        if writer.poll_commit(cx, parts)? {
             feed.committed(writer, parts);
         }
         feed.acknowledge(writer, parts);
@@ -221,13 +221,13 @@ impl Pipeline {
     /// Returns true if a write has started, which must be polled before the pipeline waits for anything else.
     fn start_write(&mut self, cx: &mut Context<'_>) -> Result<bool, Exit> {
         let Pipeline { parts, feed, writer, .. } = self;
-        let state = feed.state();
-        writer.hurry(state, parts);
-        writer.poll_recovery(cx, state, parts);
+        let stage = feed.stage();
+        writer.hurry(stage, parts);
+        writer.poll_recovery(cx, stage, parts);
         let batch = if let Some(batch) = writer.poll_replay(cx, parts).or_else(|| writer.poll_backfill(cx)) {
             batch
-        } else if writer.may_write(cx, state, parts) {
-            match writer.awaits_position(state, parts) {
+        } else if writer.may_write(cx, stage, parts) {
+            match writer.awaits_position(stage, parts) {
                 Ok(false) => feed.submitting(writer, parts),
                 Ok(true) => return Ok(false),
                 Err(exit) => {
@@ -236,7 +236,7 @@ impl Pipeline {
                     return Err(exit);
                 }
             }
-            writer.take_batch(state, parts)
+            writer.take_batch(stage, parts)
         } else {
             // `may_write` empties the next batch if that batch has only the position which is already stored.
             feed.acknowledge(writer, parts);
@@ -272,7 +272,7 @@ impl Pipeline {
         writer.ending.as_ref()?;
         if feed.poll_stopped(cx, writer).is_pending()
             || !writer.is_idle()
-            || writer.waits_for_replay(feed.state(), parts)
+            || writer.waits_for_replay(feed.stage(), parts)
         {
             return None;
         }

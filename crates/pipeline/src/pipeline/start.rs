@@ -7,7 +7,10 @@ use tenure_connector::{
     sink::{ClaimError, Claimed, commits::FlowCommits},
     source::SourceSecrets,
 };
-use tenure_document::flow::{Reason, reason::Code};
+use tenure_document::{
+    flow::{Reason, reason::Code},
+    moment::Moment,
+};
 use tenure_flow_rules::{attempts::NextRequest, backlog::is_live, grant::ClaimContext, supervisor::Exit};
 
 use super::{
@@ -134,7 +137,7 @@ async fn buffered(
     drain.set_other_write(context.seek.is_some().then(|| parts.world.now()));
     let requested = feed.during(after_claim(&mut parts, &mut claimed)).await?;
     drain.set_other_write(None);
-    parts.memory.carry_overs().check(&parts.spec, &parts.grant, &claimed);
+    review_previous_run(&parts, &claimed);
     let started = Start { at: parts.world.now(), position: claimed.position.clone() };
     let failure = match feed.open_backlog(drain, &claimed, &parts).await? {
         Some(reason) if requested.replay.is_none() => return Err(Exit::Failed(reason)),
@@ -168,11 +171,22 @@ async fn read_secrets(parts: &Parts) -> Result<Option<SourceSecrets>, Exit> {
     parts.unless_stopped(parts.opener.secrets(&parts.spec)).await.map(Result::ok)
 }
 
+/// Discards whatever the previous run has left that no longer matches the flow or its sink. Returns the source's next HTTP
+/// request, and its earliest time. The rest remains until a writer exists, because the source may fail to open.
+fn review_previous_run(Parts { spec, grant, memory, .. }: &Parts, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
+    let mut all = memory.previous_runs();
+    let mut run = all.remove(&spec.id).filter(|run| run.origin == grant.origin && run.spec.same_pipeline(spec))?;
+    if run.stored != Some((claimed.seq, claimed.position.clone())) {
+        (run.repeats, run.request.etag) = (None, None);
+    }
+    let next = (run.request.clone(), run.request.not_before(run.ended));
+    all.insert(spec.id.clone(), run);
+    Some(next)
+}
+
 /// Waits for the retry delay that the upstream requested during the flow's previous run.
 async fn wait_for_retry(parts: &Parts, claimed: &Claimed) -> Result<NextRequest, Exit> {
-    let Some((request, not_before)) = parts.memory.carry_overs().check(&parts.spec, &parts.grant, claimed) else {
-        return Ok(NextRequest::default());
-    };
+    let Some((request, not_before)) = review_previous_run(parts, claimed) else { return Ok(NextRequest::default()) };
     if parts.world.now() < not_before {
         parts.unless_stopped(parts.world.sleep(not_before.since(parts.world.now()))).await?;
     }

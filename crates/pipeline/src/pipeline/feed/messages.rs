@@ -10,7 +10,6 @@ use std::{
 use tenure_codec::{decoder::FrameSplitter, record::Position};
 use tenure_connector::source::{Chunk, MessageContent, MessageSource, Source, SourceMessage};
 use tenure_document::flow::Reason;
-use tenure_flow_rules::broker::BrokerLoss;
 
 use super::direct::DirectLog;
 use crate::pipeline::{
@@ -29,8 +28,6 @@ pub(super) struct MessageProgress {
     acknowledged: u64,
     /// The latest position that the source has reported, if it keeps its own.
     position: Option<Position>,
-    /// The losses that are not committed yet, each with the number of messages that were read before it.
-    losses: Vec<(u64, BrokerLoss)>,
     /// Whether the source has reported that its feed has ended.
     has_ended: bool,
     /// Whether the upstream waits for acknowledgements.
@@ -43,16 +40,6 @@ impl MessageProgress {
         let position = source.messages()?.position().map(|_| stored.cloned().unwrap_or_default());
         let acknowledges = parts.spec.source.capabilities().acknowledges;
         Some(Box::new(MessageProgress { position, acknowledges, ..MessageProgress::default() }))
-    }
-
-    /// True if the source has reported lost messages, and that report is not committed yet.
-    pub(super) fn has_losses(&self) -> bool {
-        !self.losses.is_empty()
-    }
-
-    /// Removes and returns the losses of the write that has just been committed.
-    pub(super) fn take_committed_losses(&mut self) -> Vec<BrokerLoss> {
-        self.losses.extract_if(.., |(before, _)| *before < self.submitted).map(|(_, loss)| loss).collect()
     }
 
     /// Reads messages until the next batch is full. Is ready if anything was read, or if the source has ended.
@@ -71,16 +58,13 @@ impl MessageProgress {
                 break;
             }
             let Poll::Ready(message) = source.poll_message(cx) else { break };
-            if let Ok(MessageContent::Loss(loss)) = message.as_ref().map(|message| message.content) {
-                self.losses.push((self.read, loss.clone()));
-            }
             // A source's position cannot point into a message, so such a source's messages are not split.
             result =
                 message.map(|message| take_message(&message, self.position.is_none(), (splitter, log), writer, parts));
             self.read += u64::from(result.is_ok());
             // An upstream that waits for acknowledgements does not resume from the position. A loss is reported only
             // after its entire batch, so no earlier checkpoint may pass it.
-            if self.position.is_some() && result.is_ok() && !self.acknowledges && !self.has_losses() {
+            if self.position.is_some() && result.is_ok() && !self.acknowledges && !writer.has_losses() {
                 writer.set_end_position(|| source.position());
             }
         }

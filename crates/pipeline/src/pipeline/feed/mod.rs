@@ -41,7 +41,7 @@ use super::{
         Consumer, LiveFeed, Reader,
         connection::{Connection, Step},
     },
-    writer::{ReaderState, Writer},
+    writer::{FeedStage, Writer},
 };
 
 /// Maximum number of bytes to read and buffer while the next batch is full. A flow reads ahead like this only if its
@@ -49,7 +49,7 @@ use super::{
 /// reading to see them.
 const MAX_READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 
-/// Dropping a feed returns a reader with a backlog to its slot.
+/// Dropping a feed parks a reader that has a backlog.
 #[derive(Default)]
 pub(super) struct Feed {
     /// `None` until a feed that resumes is opened, unless it has stayed connected.
@@ -101,21 +101,23 @@ impl Feed {
 
     /// Returns what the writer needs to know to schedule its batches.
     #[inline]
-    pub(super) fn state(&self) -> ReaderState {
+    pub(super) fn stage(&self) -> FeedStage {
         let reader = self.reader.as_deref();
-        let FlowLog::Backlog(feeder) = &self.log else {
-            return ReaderState {
-                is_open: reader.is_some_and(|reader| reader.connection.is_open()),
-                is_response_complete: self.is_response_complete(),
-                awaits_commit: self.acknowledges,
-                has_losses: self.messages.as_ref().is_some_and(|progress| progress.has_losses()),
-            };
+        let (is_open, awaits_commit) = match &self.log {
+            FlowLog::Direct(_) => (reader.is_some_and(|reader| reader.connection.is_open()), false),
+            FlowLog::Backlog(feeder) => {
+                let reader = reader.filter(|_| feeder.feeding == Feeding::Yes);
+                let is_open = reader.is_some_and(Reader::is_working);
+                let is_connecting = is_open || reader.is_some_and(Reader::is_briefly_interrupted);
+                (is_open, !is_connecting || feeder.awaits_commit || feeder.is_crowded || feeder.is_comparing())
+            }
         };
-        let reader = reader.filter(|_| feeder.feeding == Feeding::Yes);
-        let is_open = reader.is_some_and(Reader::is_working);
-        let is_connecting = is_open || reader.is_some_and(Reader::is_briefly_interrupted);
-        let is_awaited = feeder.awaits_commit || feeder.is_crowded || feeder.is_comparing() || self.acknowledges;
-        ReaderState { is_open, awaits_commit: !is_connecting || is_awaited, ..ReaderState::default() }
+        match self.log {
+            _ if awaits_commit || self.acknowledges => FeedStage::AwaitingCommit { is_open },
+            _ if is_open => FeedStage::Open,
+            FlowLog::Direct(_) if self.is_response_complete() => FeedStage::ResponseComplete,
+            FlowLog::Direct(_) | FlowLog::Backlog(_) => FeedStage::Closed,
+        }
     }
 
     /// Returns the socket of the current source, if a poller can watch it.
@@ -206,7 +208,7 @@ impl Feed {
             return true;
         }
         let may_end_search =
-            feeder.is_searching() && feeder.is_at_end && !self.state().is_open && !self.awaits_search();
+            feeder.is_searching() && feeder.is_at_end && !self.stage().is_open() && !self.awaits_search();
         if let (true, FlowLog::Backlog(feeder)) = (may_end_search, &mut self.log) {
             // The last stored record cannot arrive any more.
             feeder.end_search();
@@ -398,9 +400,6 @@ impl Feed {
                 }
             }
         }
-        for loss in self.messages.iter_mut().flat_map(|progress| progress.take_committed_losses()) {
-            parts.loss_report(writer.seq).send(loss.into());
-        }
     }
 
     /// Releases the entries that the writer has finished with, including those that needed no write. A write that does
@@ -432,7 +431,7 @@ impl Feed {
             // The pipeline would otherwise end without closing the connection gracefully, which sends the replies.
             self.stop(writer, parts);
         }
-        let is_open = self.state().is_open;
+        let is_open = self.stage().is_open();
         if let FlowLog::Backlog(feeder) = &mut self.log {
             feeder.report_earlier_backlogs(is_open, false, writer, parts);
         }

@@ -4,7 +4,10 @@ use serde::{Deserialize, Serialize};
 use tenure_document::id::FlowId;
 use tenure_flow_rules::continuity::{Announcement, Compared};
 
-use super::{LiveFeeds, window::Followed};
+use super::{
+    LiveFeeds, Reader,
+    window::{Followed, Window},
+};
 use crate::backlog::Announcing;
 
 /// The first byte of a request and of a response. It changes with their layout, and with the way in which records are
@@ -40,11 +43,11 @@ impl LiveFeeds {
     /// Brings the log of a flow that this node holds up to date, and passes it to the flow's warm reader on this node.
     /// Call this at every [`ANNOUNCEMENT_INTERVAL`](tenure_flow_rules::continuity::ANNOUNCEMENT_INTERVAL).
     pub fn announce_locally(&self, flow: &FlowId) {
-        let warm = self.windows.change_of(flow, |window| (window.since(), window.needed));
+        let warm = self.with_window(flow, |window| (window.since(), window.needed));
         self.backlogs().update_log(flow, warm.and_then(|(since, _)| since));
         let announcement = warm.and_then(|(_, needed)| self.backlogs().announcement(flow, needed));
         if let Some(followed) = announcement.and_then(|announcement| self.pass_to_warm_reader(flow, announcement)) {
-            self.windows.change_of(flow, |window| window.needed = followed.needed);
+            self.with_window(flow, |window| window.needed = followed.needed);
         }
     }
 
@@ -78,10 +81,15 @@ impl LiveFeeds {
 
     fn pass_to_warm_reader(&self, flow: &FlowId, announcement: Announcement) -> Option<Followed> {
         let now = self.backlogs().wall_clock();
-        let followed = self.windows.change_of(flow, |window| window.follow(announcement, now))?;
-        if followed.must_reconnect {
-            self.reconnect_warm_reader(flow);
+        let followed = self.with_window(flow, |window| window.follow(announcement, now))?;
+        if let Some(parked) = followed.must_reconnect.then(|| self.warm.get(flow)).flatten() {
+            parked.with(Reader::reconnect);
+            parked.wake();
         }
         Some(followed)
+    }
+
+    fn with_window<T>(&self, flow: &FlowId, work: impl FnOnce(&mut Window) -> T) -> Option<T> {
+        self.warm.get(flow)?.with(|reader| reader.window.as_deref_mut().map(work))?
     }
 }

@@ -23,9 +23,9 @@ use tracing::warn;
 
 use super::{
     Reader,
-    destination::Destination,
     events::{EventSender, EventTracker},
-    window_pool::PooledWindow,
+    headers::HeaderMarker,
+    window::Window,
 };
 use crate::backlog::{Appender, HeldBacklog};
 
@@ -54,14 +54,14 @@ impl Reader {
     /// Creates a warm reader, which connects at once.
     pub(super) fn warm(
         WarmUp { spec, may_discard, validity, holder, .. }: &WarmUp,
-        window: PooledWindow,
+        window: Box<Window>,
         sender: EventSender,
         opener: &Arc<dyn Opener>,
         world: &Arc<dyn World>,
     ) -> Reader {
-        let mut reader =
-            Reader::unstarted(Destination::Window(Box::new(window)), spec, opener, world, validity, *holder);
-        reader.events = Some(Box::new(EventTracker::new(sender)));
+        let mut reader = Reader::unstarted(None, spec, opener, world, validity, *holder);
+        (reader.window, reader.events) = (Some(window), Some(Box::new(EventTracker::new(sender))));
+        reader.headers = HeaderMarker::new(spec, true);
         reader.update_warm(spec, *may_discard);
         reader.connect();
         reader
@@ -69,11 +69,9 @@ impl Reader {
 
     /// Applies a later order to a warm reader.
     pub(super) fn update_warm(&mut self, spec: &Arc<Spec>, may_discard: bool) {
-        if let Some(window) = self.appender.window() {
-            window.change(|window| {
-                window.use_document(spec);
-                window.may_discard = may_discard;
-            });
+        if let Some(window) = &mut self.window {
+            window.use_document(spec);
+            window.may_discard = may_discard;
         }
         self.resume(spec, None);
     }
@@ -89,13 +87,13 @@ impl Reader {
 
     /// Makes a warm reader the flow's ordinary reader, and its entries the flow's backlog.
     pub(super) fn adopt(&mut self, backlog: &HeldBacklog, grant: &Grant, coverage: Coverage) {
-        let (Some(window), Some(events)) = (self.appender.window(), &self.events) else { return };
+        let (Some(window), Some(events)) = (self.window.take(), &self.events) else { return };
         // The node may not have received the end of the connection that `coverage` describes.
         let coverage = if events.is_established() { coverage } else { Coverage::Unknown };
-        let kept = window.change(|window| window.take(coverage, self.world.unix_micros()));
+        let (may_discard, kept) = (window.may_discard, window.take(coverage, self.world.unix_micros()));
         // The holder has counted the bytes and the answered messages of the time before the window.
         self.bytes = self.bytes.min(kept.entries.iter().map(|entries| entries.as_bytes().len() as u64).sum());
-        if let Some(report) = self.report.as_mut().filter(|_| window.may_discard()) {
+        if let Some(report) = self.report.as_mut().filter(|_| may_discard) {
             (report.filtered, report.filtered_bytes) = (0, 0);
         }
         let appender = Appender::new(backlog.clone(), grant, &self.spec);
@@ -107,20 +105,15 @@ impl Reader {
             appender.disconnected();
         }
         backlog.note_takeover(appender.key(), kept.handover, kept.is_unbroken, self.world.unix_micros() / 1000);
-        self.appender = Destination::Backlog(Box::new(appender));
+        self.appender = Some(Box::new(appender));
         (self.validity, self.is_strict) = (grant.validity.clone(), grant.on_lease_loss == OnLeaseLoss::Stop);
         if self.connection.is_waiting() || self.connection.has_ended() {
             self.connect();
         }
     }
 
-    /// Returns the records of a warm reader.
-    pub(super) fn into_window(self) -> Option<PooledWindow> {
-        if let Destination::Window(window) = self.appender { Some(*window) } else { None }
-    }
-
     pub(super) fn is_warm(&self) -> bool {
-        self.appender.window().is_some()
+        self.window.is_some()
     }
 
     /// Starts, continues or stops to report events, as the current document requires.
@@ -143,9 +136,10 @@ impl Reader {
     }
 
     pub(super) fn note_end(&mut self, reason: &Reason) {
-        self.appender.disconnected(&reason.detail);
+        self.appender.iter().for_each(|appender| appender.disconnected());
+        self.window.iter_mut().for_each(|window| window.disconnected(&reason.detail));
         if let Some(events) = &mut self.events {
-            events.ended(reason, self.appender.window().is_some(), self.world.now());
+            events.ended(reason, self.window.is_some(), self.world.now());
         }
     }
 

@@ -7,16 +7,16 @@
 mod announcements;
 pub(super) mod connection;
 mod continuity;
-mod destination;
 mod events;
 mod headers;
+mod live_feeds;
 mod messages;
 mod outage;
+mod parked;
 mod renewal;
 mod replies;
-mod slots;
+mod warm;
 mod window;
-mod window_pool;
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -49,16 +49,16 @@ pub use self::{
     announcements::Announcements,
     continuity::WarmUp,
     events::ReaderHook,
-    slots::{LiveFeed, LiveFeeds},
-    window_pool::WarmTotals,
+    live_feeds::{LiveFeed, LiveFeeds},
+    warm::WarmTotals,
 };
 use self::{
     connection::{Connection, Step, Turn},
-    destination::Destination,
     events::{EventSender, EventTracker},
     headers::HeaderMarker,
     outage::{Outage, OutageStage, REPORT_TIMEOUT},
     replies::HeldMarks,
+    window::Window,
 };
 pub(super) use self::{
     messages::{MAX_MESSAGES_PER_STEP, end_of_records},
@@ -79,7 +79,10 @@ pub(super) struct Reader {
     pub(super) world: Arc<dyn World>,
     pub(super) validity: Validity,
     pub(super) is_strict: bool,
-    appender: Destination,
+    /// Absent if the flow has no backlog, or resumes and does not need it.
+    appender: Option<Box<Appender>>,
+    /// Takes the place of the backlog in a warm reader.
+    window: Option<Box<Window>>,
     pub(super) connection: Connection,
     headers: HeaderMarker,
     /// Present if the flow has `continuity`.
@@ -116,14 +119,14 @@ pub(super) struct Consumer<'a> {
 impl Reader {
     /// Creates a reader without a backlog, whose pipeline opens the sources.
     pub(super) fn direct(Parts { spec, grant, opener, world, .. }: &Parts, attempts: Attempts) -> Reader {
-        let mut reader = Reader::unstarted(Destination::Absent, spec, opener, world, &grant.validity, grant.holder);
+        let mut reader = Reader::unstarted(None, spec, opener, world, &grant.validity, grant.holder);
         reader.connection.attempts = attempts;
         reader
     }
 
     /// Creates a reader that connects after `delay`, or when a writer is ready.
     fn new(backlog: HeldBacklog, Parts { spec, grant, opener, world, .. }: &Parts, delay: Duration) -> Reader {
-        let appender = Destination::Backlog(Box::new(Appender::new(backlog, grant, spec)));
+        let appender = Some(Box::new(Appender::new(backlog, grant, spec)));
         let mut reader = Reader::unstarted(appender, spec, opener, world, &grant.validity, grant.holder);
         reader.is_strict = grant.on_lease_loss == OnLeaseLoss::Stop;
         reader.wait(delay);
@@ -135,14 +138,14 @@ impl Reader {
     }
 
     fn unstarted(
-        appender: Destination,
+        appender: Option<Box<Appender>>,
         spec: &Arc<Spec>,
         opener: &Arc<dyn Opener>,
         world: &Arc<dyn World>,
         validity: &Validity,
         holder: Holder,
     ) -> Reader {
-        let headers = HeaderMarker::new(spec, !matches!(appender, Destination::Absent));
+        let headers = HeaderMarker::new(spec, appender.is_some());
         Reader {
             spec: Arc::clone(spec),
             opener: Arc::clone(opener),
@@ -150,6 +153,7 @@ impl Reader {
             validity: validity.clone(),
             is_strict: false,
             appender,
+            window: None,
             connection: Connection::new(spec, None, Attempts::new(&spec.id, holder, NextRequest::default(), Moment(0))),
             headers,
             events: None,
@@ -187,7 +191,7 @@ impl Reader {
     /// Lets a feed that resumes continue in its backlog, after the entries that the `writer` has not committed.
     pub(super) fn use_backlog(&mut self, backlog: HeldBacklog, writer: &Writer, parts: &Parts) {
         let (now, bytes) = (parts.world.now(), parts.gauge.bytes.load(Ordering::Relaxed));
-        self.appender = Destination::Backlog(Box::new(Appender::new(backlog, &parts.grant, &parts.spec)));
+        self.appender = Some(Box::new(Appender::new(backlog, &parts.grant, &parts.spec)));
         self.pace = Some(Box::new(ReadPace::new(now, bytes, now.since(writer.started_at))));
         (self.is_strict, self.headers) =
             (parts.grant.on_lease_loss == OnLeaseLoss::Stop, HeaderMarker::new(&parts.spec, true));
@@ -202,7 +206,7 @@ impl Reader {
 
     /// Reverses [`Reader::use_backlog`].
     pub(super) fn leave_backlog(&mut self) {
-        std::mem::replace(&mut self.appender, Destination::Absent).close(true);
+        self.appender.take().into_iter().for_each(|appender| appender.close(true));
         (self.is_strict, self.pace, self.headers) = (false, None, HeaderMarker::new(&self.spec, false));
         // The reader may have paused because of its backlog.
         if self.connection.is_open() {
@@ -212,7 +216,7 @@ impl Reader {
 
     /// Returns `None` unless the reader has a backlog.
     pub(super) fn appender(&self) -> Option<&Appender> {
-        self.appender.backlog()
+        self.appender.as_deref()
     }
 
     /// Prepares for [`Reader::blocks_of`] the entries that follow `context`.
@@ -248,7 +252,7 @@ impl Reader {
 
     /// Adds those blocks to the backlog, whatever room it has. Returns the backlog's new end.
     pub(super) fn keep(&mut self, blocks: Vec<Appending>) -> Option<Offset> {
-        let Destination::Backlog(appender) = &mut self.appender else { return None };
+        let appender = self.appender.as_mut()?;
         blocks.into_iter().for_each(|block| appender.keep(block, self.world.now()));
         appender.end()
     }
@@ -308,6 +312,12 @@ impl Reader {
         self.connection.step = Step::Ended;
     }
 
+    /// Closes a reader that no pipeline will get. `is_only_reader` is true if the feed has certainly had no other.
+    fn retire(mut self: Box<Self>, is_only_reader: bool) {
+        self.close();
+        self.appender.iter().for_each(|appender| appender.close(is_only_reader));
+    }
+
     /// Takes one step.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, consumer: Option<Consumer<'_>>) -> Poll<()> {
         if !self.may_read() {
@@ -322,7 +332,7 @@ impl Reader {
             Turn::Read => return self.poll_read(cx, consumer),
             Turn::Resume => {
                 self.last_frame = self.world.now();
-                if self.appender.must_pause(self.last_frame) {
+                if self.appender().is_some_and(|appender| appender.must_pause(self.last_frame)) {
                     self.pause();
                 }
             }
@@ -370,7 +380,8 @@ impl Reader {
         // A claim or a commit may have finished while the source was opening.
         source.position_committed(self.connection.position.as_deref());
         let now = self.world.now();
-        self.appender.connected(started);
+        self.appender.iter().for_each(|appender| appender.connected(started));
+        self.window.iter_mut().for_each(|window| window.connected(started));
         self.connection.attempts.begin(now);
         let first = self.open(source);
         if let Some(outage) = self.outage.take().filter(|outage| !outage.has_gap()) {
@@ -465,7 +476,7 @@ impl Reader {
         let now = self.world.now();
         self.events.iter_mut().filter(|_| new.records > 0).for_each(|events| events.received(&new, now));
         let paced = self.pace.as_mut().and_then(|pace| pace.pause_after(now, new.as_bytes().len()));
-        let admission = self.appender.append(new, now);
+        let admission = self.store(new, now);
         if let Poll::Ready(Err(reason)) = polled {
             self.ended(reason, self.connection.ending(), consumer);
         } else if admission == BacklogAdmission::Pause {
@@ -480,12 +491,20 @@ impl Reader {
         Poll::Ready(())
     }
 
+    fn store(&mut self, new: Appending, now: Moment) -> BacklogAdmission {
+        let Some(window) = &mut self.window else {
+            return self.appender.as_mut().map_or(BacklogAdmission::Drop, |appender| appender.append(new, now));
+        };
+        window.append(new, now);
+        BacklogAdmission::Keep
+    }
+
     fn append_cut_off(&mut self) {
         // A feed that resumes sends the record again. The holder has received it, if the upstream sends everything to
         // both connections.
         if !sends_position(&self.spec)
             && let Some(frame) = self.connection.splitter.cut_off()
-            && !self.appender.window().is_some_and(|window| window.may_discard())
+            && !self.window.as_ref().is_some_and(|window| window.may_discard)
         {
             self.append(&FeedEntry::Frame(frame));
         }
@@ -494,7 +513,7 @@ impl Reader {
     fn append(&mut self, entry: &FeedEntry<'_>) {
         let mut new = Appending::default();
         self.headers.collect(&mut new, entry, self.arrived);
-        if self.appender.append(new, self.world.now()) == BacklogAdmission::Drop {
+        if self.store(new, self.world.now()) == BacklogAdmission::Drop {
             // The next poll must fetch the dropped response again.
             self.connection.attempts.request_mut().etag = None;
         }

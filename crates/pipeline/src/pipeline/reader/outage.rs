@@ -146,7 +146,7 @@ impl Reader {
         let now = self.world.now();
         match reason.code {
             Code::SourceEnded => self.connection.step = Step::Ended,
-            _ if stage == OutageStage::Brief || self.appender.is_delayed(now) => self.wait(delay),
+            _ if stage == OutageStage::Brief || self.appender().is_none_or(|it| it.is_delayed(now)) => self.wait(delay),
             _ => self.wait(delay.max(REPORT_TIMEOUT)),
         }
         if let Some(outage) = &mut self.outage {

@@ -21,6 +21,7 @@ use super::events::EventSender;
 use crate::{
     backlog::{Appender, Appending},
     entries::FeedEntry,
+    pipeline::memory::Share,
 };
 
 /// Entries are grouped into blocks, which expire as a unit. A block takes no further entries after this time.
@@ -44,7 +45,8 @@ pub(super) struct Window {
     records_due: Option<Moment>,
     /// Oldest first. Only the last one can be open.
     connections: VecDeque<KeptConnection>,
-    bytes: u64,
+    /// The size of the blocks.
+    memory: Share,
     /// The number of records before the first block.
     discarded: u64,
     /// When the node last had no valid session, or else when the window was created.
@@ -95,8 +97,8 @@ pub(super) struct Followed {
 }
 
 impl Block {
-    fn bytes(&self) -> u64 {
-        (size_of::<Block>() + self.entries.as_bytes().len()) as u64
+    fn bytes(&self) -> usize {
+        size_of::<Block>() + self.entries.as_bytes().len()
     }
 }
 
@@ -107,7 +109,7 @@ fn identifying_decoder(spec: &Spec) -> FrameDecoder {
 }
 
 impl Window {
-    pub(super) fn new(spec: &Arc<Spec>, validity: Validity, sender: EventSender, now: Moment) -> Window {
+    pub(super) fn new(spec: &Arc<Spec>, validity: Validity, sender: EventSender, memory: Share, now: Moment) -> Window {
         Window {
             spec: Arc::clone(spec),
             may_discard: false,
@@ -119,7 +121,7 @@ impl Window {
             reported: Compared::default(),
             records_due: None,
             connections: VecDeque::new(),
-            bytes: 0,
+            memory,
             discarded: 0,
             unconfirmed_at: now,
             evicted: 0,
@@ -136,8 +138,8 @@ impl Window {
         self.spec = Arc::clone(spec);
     }
 
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+    pub(super) fn bytes(&self) -> usize {
+        self.memory.bytes()
     }
 
     /// Returns the number of records that would be lost with the window, as far as that is known.
@@ -178,7 +180,7 @@ impl Window {
         (connection.end, self.records_due) = (Some(detail.into()), None);
         self.follower.closed();
         if connection.blocks.iter().all(|block| block.entries.records == 0) {
-            self.bytes -= connection.blocks.iter().map(Block::bytes).sum::<u64>();
+            self.memory.set(self.memory.bytes() - connection.blocks.iter().map(Block::bytes).sum::<usize>());
             self.connections.pop_back();
         }
     }
@@ -190,7 +192,10 @@ impl Window {
     }
 
     pub(super) fn append(&mut self, new: Appending, now: Moment) {
-        let Some(KeptConnection { blocks, opened, .. }) = self.connections.back_mut() else { return };
+        let Some(KeptConnection { blocks, opened, .. }) = self.connections.back_mut().filter(|_| !new.is_empty())
+        else {
+            return;
+        };
         let mut batch = Batch::default();
         self.decoder.arrive(Arrival { unix_micros: new.arrived(), metadata: None });
         for (entry, _) in FeedEntry::all(new.as_bytes()) {
@@ -215,13 +220,13 @@ impl Window {
             {
                 last.entries.extend(&new);
                 (last.end, last.last_arrival) = (end, now);
-                self.bytes += length as u64;
+                self.memory.set(self.memory.bytes() + length);
                 return;
             }
             last.entries.shrink();
         }
         let block = Block { entries: new, end, first_arrival: now, last_arrival: now };
-        self.bytes += block.bytes();
+        self.memory.set(self.memory.bytes() + block.bytes());
         blocks.push_back(block);
     }
 
@@ -266,9 +271,9 @@ impl Window {
 
     /// Drops the oldest entries until at most `bytes` remain, or only committed ones if `spares_uncommitted`. Returns the
     /// number of records among them that were not committed.
-    pub(super) fn evict(&mut self, bytes: u64, spares_uncommitted: bool) -> u64 {
+    pub(super) fn evict(&mut self, bytes: usize, spares_uncommitted: bool) -> u64 {
         let committed = self.follower.committed().max(self.discarded);
-        self.drop_while(|window, block| window.bytes > bytes && (block.end <= committed || !spares_uncommitted));
+        self.drop_while(|window, block| window.bytes() > bytes && (block.end <= committed || !spares_uncommitted));
         let lost = self.discarded.saturating_sub(committed);
         self.evicted = if lost > 0 { self.discarded } else { self.evicted };
         lost
@@ -283,14 +288,15 @@ impl Window {
                 self.connections.pop_front();
                 continue;
             };
-            (self.bytes, self.discarded) = (self.bytes - block.bytes(), block.end);
+            self.memory.set(self.memory.bytes() - block.bytes());
+            self.discarded = block.end;
             connection.has_trimmed |= connection.start.keep_start_of(&block.entries, has_header) > 0;
         }
         self.follower.discard(self.discarded, self.since().unwrap_or(WallTime::MAX));
     }
 
-    /// Empties the window. `coverage` applies to the open connection, and `unix_micros` is the current time.
-    pub(super) fn take(&mut self, coverage: Coverage, unix_micros: i64) -> KeptEntries {
+    /// Ends the window. `coverage` applies to the open connection, and `unix_micros` is the current time.
+    pub(super) fn take(mut self, coverage: Coverage, unix_micros: i64) -> KeptEntries {
         let (first, was_compared) = (self.connections.front(), self.follower.since_announcement(0).is_some());
         // The holder may have committed evicted records since then, but they can no longer be compared.
         let lacks_entries = self.evicted > 0 && self.follower.committed() <= self.evicted;
@@ -317,7 +323,6 @@ impl Window {
                 kept.is_unbroken = false;
             }
         }
-        (self.bytes, self.follower) = (0, Follower::new(&self.spec));
         kept
     }
 }
@@ -330,6 +335,7 @@ mod tests {
     use tenure_flow_rules::continuity::ReaderId;
 
     use super::*;
+    use crate::pipeline::memory::MemoryBudget;
 
     fn at(seconds: u64) -> Moment {
         Moment(seconds * 1000)
@@ -367,7 +373,8 @@ mod tests {
         .unwrap();
         let sender = EventSender { hook: Arc::default(), flow: document.id.clone(), reader: ReaderId(1) };
         let spec = Arc::new(document.check().unwrap());
-        let mut window = Window::new(&spec, Validity::until(Moment(u64::MAX)), sender, at(0));
+        let mut window =
+            Window::new(&spec, Validity::until(Moment(u64::MAX)), sender, MemoryBudget::default().share(), at(0));
         window.may_discard = may_discard;
         connect(&mut window, 0);
         deliver(&mut window, "a", 10);
@@ -376,7 +383,7 @@ mod tests {
     }
 
     /// Returns the entries as text, and whether they are unbroken.
-    fn taken(mut window: Window, coverage: Coverage) -> (String, bool) {
+    fn taken(window: Window, coverage: Coverage) -> (String, bool) {
         let kept = window.take(coverage, 10_000_000_000);
         let entries = kept.entries.iter().flat_map(|entries| FeedEntry::all(entries.as_bytes()));
         let words = entries.filter_map(|(entry, _)| match entry {

@@ -11,7 +11,10 @@ use tenure_flow_rules::{
 };
 
 use super::{Parts, Writer};
-use crate::pipeline::{carry_over::CarryOver, wait_for_ledger};
+use crate::pipeline::{
+    previous_run::{PreviousRun, RESTART_TIMEOUT},
+    wait_for_ledger,
+};
 
 impl Writer {
     /// Ends this run of the flow. `request` applies to the first HTTP request of the next run.
@@ -97,9 +100,10 @@ impl Writer {
         let monitor = self.intake.decoder.monitor();
         let monitor = monitor.columns.has_rows().then(|| Box::new(std::mem::take(monitor)));
         let has_stored_rows = self.intake.is_for_files() && self.has_stored_rows();
-        if repeats.is_some() || request.is_some() || monitor.is_some() || has_stored_rows {
+        let window = self.writes.change().has_failed.then(|| self.window_after_failure(parts));
+        if repeats.is_some() || request.is_some() || monitor.is_some() || has_stored_rows || window.is_some() {
             let is_all_stored = !self.intake.has_discarded && self.is_idle();
-            memory.carry_overs().leave(CarryOver {
+            let run = PreviousRun {
                 spec: Arc::clone(spec),
                 origin: grant.origin,
                 ended,
@@ -108,7 +112,13 @@ impl Writer {
                 repeats,
                 monitor,
                 has_stored_rows,
-            });
+                window,
+            };
+            let mut all = memory.previous_runs();
+            if all.len() == all.capacity() {
+                all.retain(|_, other| ended.since(other.ended) < RESTART_TIMEOUT);
+            }
+            all.insert(spec.id.clone(), run);
         }
     }
 }

@@ -20,7 +20,7 @@ use tenure_flow_rules::{
 };
 use tracing::warn;
 
-use super::{Parts, ReaderState, Start, Writer, rereading::Rereading};
+use super::{FeedStage, Parts, Start, Writer, rereading::Rereading};
 
 /// The state of a flow that has reconnected, until the ledger has all the evidence about the gap.
 pub(in crate::pipeline) struct Recovery {
@@ -71,7 +71,7 @@ impl Writer {
     pub(in crate::pipeline) fn report_interruption(&mut self, reason: &Reason, has_worked: bool, parts: &Parts) {
         let (position, now) = (text(self.read_position()), parts.world.now());
         if has_worked && self.recovery.as_ref().is_some_and(|recovery| recovery.first_commit.is_none()) {
-            self.report_recovery(ReaderState::default(), parts);
+            self.report_recovery(parts);
         }
         self.recovery = None;
         self.intake.decoder.collect_evidence(None);
@@ -158,7 +158,7 @@ impl Writer {
         // A connection that may not have subscribed yet ends the gap like any other.
         if is_complete && (evidence.is_covered || recovery.timer.is_none()) {
             recovery.timer = None;
-            self.report_recovery(ReaderState::default(), parts);
+            self.report_recovery(parts);
             self.end_complete_recovery(parts);
         }
     }
@@ -173,13 +173,13 @@ impl Writer {
     }
 
     /// Ends the gap of a slow feed once its source has stayed open for a while, and reports skipped numbers that are due.
-    pub(in crate::pipeline) fn poll_recovery(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) {
+    pub(in crate::pipeline) fn poll_recovery(&mut self, cx: &mut Context<'_>, stage: FeedStage, parts: &Parts) {
         self.poll_skips(cx, parts);
         let timer = self.recovery.as_mut().and_then(|recovery| recovery.timer.as_mut());
         if timer.is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             let is_dropping = self.note_unproven_drops(parts);
             self.check_numbering(!is_dropping, parts);
-            self.confirm_connection(reader, parts);
+            self.confirm_connection(stage, parts);
             if let Some(recovery) = self.recovery.as_mut().filter(|_| is_dropping) {
                 recovery.timer = Some(parts.world.sleep(RECOVERY_PERIOD));
                 cx.waker().wake_by_ref();
@@ -231,23 +231,23 @@ impl Writer {
     /// Reports the drops that [`Writer::note_unproven_drops`] finds at the end of a run.
     pub(super) fn report_remaining_drops(&mut self, parts: &Parts) {
         if self.note_unproven_drops(parts) {
-            self.report_recovery(ReaderState::default(), parts);
+            self.report_recovery(parts);
         }
     }
 
     /// Stops waiting for the source to stay open, and ends the gap if the source is known to work.
-    pub(in crate::pipeline) fn confirm_connection(&mut self, reader: ReaderState, parts: &Parts) {
-        let works = reader.is_open || reader.is_response_complete;
+    pub(in crate::pipeline) fn confirm_connection(&mut self, stage: FeedStage, parts: &Parts) {
+        let works = stage.is_open() || stage == FeedStage::ResponseComplete;
         if self.recovery.as_mut().and_then(|recovery| recovery.timer.take()).is_some() && works {
-            self.report_recovery(reader, parts);
+            self.report_recovery(parts);
         }
-        if reader.is_response_complete {
+        if stage == FeedStage::ResponseComplete {
             self.report_due_skips(parts);
         }
     }
 
     /// Ends the gap after a commit that stored rows or a position.
-    pub(in crate::pipeline) fn note_progress(&mut self, now: Moment, reader: ReaderState, parts: &Parts) {
+    pub(in crate::pipeline) fn note_progress(&mut self, now: Moment, parts: &Parts) {
         self.note_unproven_drops(parts);
         self.check_numbering(false, parts);
         let Some(recovery) = &mut self.recovery else { return };
@@ -257,7 +257,7 @@ impl Writer {
         }
         recovery.first_commit.get_or_insert(now);
         (recovery.timer, recovery.reported) = (None, positions);
-        self.report_recovery(reader, parts);
+        self.report_recovery(parts);
         self.recovery.iter_mut().flat_map(|it| &mut it.rereading).for_each(|rereading| rereading.look_up(parts));
         self.end_complete_recovery(parts);
     }
@@ -356,7 +356,7 @@ impl Writer {
 
     /// Ends the gap before this run for good. Further evidence about it would be applied to the ledger's next row.
     pub(super) fn end_recovery(&mut self, parts: &Parts) {
-        self.confirm_connection(ReaderState { is_open: true, ..ReaderState::default() }, parts);
+        self.confirm_connection(FeedStage::Open, parts);
         self.recovery = None;
         self.intake.decoder.collect_evidence(None);
     }
@@ -401,10 +401,10 @@ impl Writer {
         }
     }
 
-    fn report_recovery(&self, reader: ReaderState, parts: &Parts) {
+    fn report_recovery(&self, parts: &Parts) {
         let (Some(recovery), Some(ledger)) = (&self.recovery, parts.sink.ledger()) else { return };
         // After a loss, the records of the gap do not count as replayed.
-        let evidence = self.intake.decoder.evidence().filter(|_| !reader.has_losses).cloned().unwrap_or_default();
+        let evidence = self.intake.decoder.evidence().filter(|_| !self.has_losses()).cloned().unwrap_or_default();
         // A source that reads a log checks its position before it delivers a message. A broker that waits for
         // acknowledgements has no such position, and does not report the messages that it has dropped.
         let source = parts.spec.source.capabilities();
@@ -414,7 +414,7 @@ impl Writer {
                 && !source.acknowledges
                 && has_continued
                 && !parts.gauge.has_problem(Code::PartitionsUnreadable)
-                && !reader.has_losses,
+                && !self.has_losses(),
             has_cursors: source.follows_links
                 || parts.spec.codec.position().is_some_and(|position| position.is_cursor()),
             has_stayed_connected: recovery.has_stayed_connected,

@@ -16,7 +16,7 @@ use tenure_connector::source::SourceSecrets;
 use tenure_document::{flow::Spec, moment::Moment};
 use tenure_flow_rules::{backlog::DELAY_THRESHOLD, broker::BrokerLoss, supervisor::PageOutcome};
 
-use super::{Parts, ReaderState, Writer, intake::report_raw};
+use super::{FeedStage, Parts, Writer, intake::report_raw};
 use crate::{
     backlog::Pass,
     entries::{BrokerEntry, FeedEntry},
@@ -228,7 +228,7 @@ impl Writer {
             Ok(BrokerEntry::Position(text)) => self.set_position(Position(text.into()), false, parts),
             Ok(BrokerEntry::Lost(detail)) => {
                 let loss = BrokerLoss { detail, count: None, position_before: None, position_after: None };
-                self.add_loss(&loss, parts);
+                self.add_notice(&loss, parts);
                 self.end_recovery(parts);
                 parts.loss_report(self.seq).send(loss.into());
             }
@@ -254,9 +254,15 @@ impl Writer {
         self.count(decoded, parts);
     }
 
+    /// Adds the notice of a loss, and reports the loss once that notice is committed.
+    pub(in crate::pipeline) fn add_loss(&mut self, loss: &BrokerLoss, parts: &Parts) {
+        self.add_notice(loss, parts);
+        self.writes.change().losses.push((false, loss.clone()));
+    }
+
     /// Adds the notice of a loss to the rejected records. The gap ledger is written after the commit, so only this
     /// notice is stored atomically with the position.
-    pub(in crate::pipeline) fn add_loss(&mut self, loss: &BrokerLoss, parts: &Parts) {
+    fn add_notice(&mut self, loss: &BrokerLoss, parts: &Parts) {
         self.intake.pending.rejected.push(loss_record(loss));
         self.intake.weigh(Decoded::REJECTED, parts);
         self.count(Decoded::REJECTED, parts);
@@ -283,7 +289,7 @@ impl Writer {
 
     /// Notes that an HTTP response has ended normally, and that all of its entries are decoded.
     pub(in crate::pipeline) fn end_response(&mut self, parts: &Parts) {
-        self.confirm_connection(ReaderState { is_response_complete: true, ..ReaderState::default() }, parts);
+        self.confirm_connection(FeedStage::ResponseComplete, parts);
         if !self.intake.decoder.is_behind() {
             parts.gauge.repeating.clear();
         }

@@ -20,7 +20,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::fence_load::flow_interval;
 
-use super::{MIN_WINDOW_RECORDS, Parts, ReaderState, Writer};
+use super::{FeedStage, MIN_WINDOW_RECORDS, Parts, Writer};
 use crate::pipeline::parts::CompactSpan;
 
 /// How long a record without a partition waits for later records, which can show that only this record is bad.
@@ -68,19 +68,19 @@ impl Writer {
 
     /// Whether a batch can be written now. Batches grow under load, because rows accumulate while the previous batch is
     /// written.
-    pub(in crate::pipeline) fn may_write(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
+    pub(in crate::pipeline) fn may_write(&mut self, cx: &mut Context<'_>, stage: FeedStage, parts: &Parts) -> bool {
         if self.intake.pending.is_empty() {
             if self.intake.is_limited && !self.is_writing() {
                 self.set_limited(None, parts);
             }
             return false;
         }
-        if self.lingers(cx, reader, parts) || self.is_writing() {
+        if self.lingers(cx, stage, parts) || self.is_writing() {
             return false;
         }
         // Delay a batch that has a new position but no rows, so that filtered records do not each cost a commit. A
         // source is exempt if its upstream is waiting for acknowledgements.
-        if self.intake.has_only_a_position() && reader.is_open && !reader.awaits_commit {
+        if self.intake.has_only_a_position() && stage == FeedStage::Open {
             if self.waits_until(self.since.after(POSITION_INTERVAL), cx, parts) {
                 return false;
             }
@@ -135,9 +135,9 @@ impl Writer {
     }
 
     /// Returns true while the next batch, which is not empty, must be held back.
-    fn lingers(&mut self, cx: &mut Context<'_>, reader: ReaderState, parts: &Parts) -> bool {
+    fn lingers(&mut self, cx: &mut Context<'_>, stage: FeedStage, parts: &Parts) -> bool {
         // A broker's loss is reported only once it is committed.
-        if self.is_urgent(reader) || self.ending.is_some() || reader.has_losses {
+        if self.is_urgent(stage) || self.ending.is_some() || self.has_losses() {
             return false;
         }
         let is_awaited = self.is_file_awaited(parts);
@@ -176,16 +176,15 @@ impl Writer {
     }
 
     /// Removes the next batch, and decides whether the sink may delay it to commit it with other flows' batches.
-    pub(in crate::pipeline) fn take_batch(&mut self, reader: ReaderState, parts: &Parts) -> Batch {
-        Batch {
-            may_wait: self.schedule.linger.get().is_none() && !self.is_urgent(reader),
-            ..self.intake.take_batch(parts)
-        }
+    pub(in crate::pipeline) fn take_batch(&mut self, stage: FeedStage, parts: &Parts) -> Batch {
+        self.intake.pending.may_wait = self.schedule.linger.get().is_none() && !self.is_urgent(stage);
+        self.writes.change().losses.iter_mut().for_each(|(is_submitted, _)| *is_submitted = true);
+        self.intake.take_batch(parts)
     }
 
     /// Tells the sink if the write in flight was allowed to wait, but has become urgent.
-    pub(in crate::pipeline) fn hurry(&mut self, reader: ReaderState, parts: &Parts) {
-        if self.schedule.write_may_wait && self.is_writing() && self.is_urgent(reader) {
+    pub(in crate::pipeline) fn hurry(&mut self, stage: FeedStage, parts: &Parts) {
+        if self.schedule.write_may_wait && self.is_writing() && self.is_urgent(stage) {
             self.schedule.write_may_wait = false;
             parts.sink.pacing().hurry(&parts.grant.flow);
         }
@@ -193,14 +192,14 @@ impl Writer {
 
     /// Whether a delay would hold up anything other than the rows themselves: a sender that is waiting for its
     /// acknowledgement, a feed that is not read because the next batch is full, a stop or a reconnect.
-    fn is_urgent(&self, reader: ReaderState) -> bool {
-        reader.awaits_commit || self.intake.is_full() || self.ending.is_some() && !self.is_idle_poll(reader)
+    fn is_urgent(&self, stage: FeedStage) -> bool {
+        stage.awaits_commit() || self.intake.is_full() || self.ending.is_some() && !self.is_idle_poll(stage)
     }
 
     /// Whether an HTTP source has received a complete response with only a few records. A larger response suggests that
     /// the flow is catching up, in which case its next request should not be delayed.
-    fn is_idle_poll(&self, reader: ReaderState) -> bool {
-        reader.is_response_complete
+    fn is_idle_poll(&self, stage: FeedStage) -> bool {
+        stage == FeedStage::ResponseComplete
             && !self.is_stopping()
             && self.intake.decoder.has_more() != Some(true)
             && self.intake.pending.rows.len().max(self.intake.sent.records()) < MIN_WINDOW_RECORDS

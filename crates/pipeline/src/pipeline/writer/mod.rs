@@ -38,6 +38,7 @@ use tenure_document::{
     token::Token,
 };
 use tenure_flow_rules::{
+    broker::BrokerLoss,
     gap::{LossCause, RecordLoss},
     supervisor::Exit,
 };
@@ -45,7 +46,7 @@ use tenure_flow_rules::{
 use self::intake::Intake;
 pub use self::intake::{BATCH_BYTES, BATCH_RECORDS, MAX_WINDOW_FACTOR, MIN_WINDOW_RECORDS};
 use self::{gaps::Recovery, intake::SLOW_WRITE_THRESHOLD, linger::Schedule, replay::RejectedReplay, skips::SkipTimer};
-use super::{Parts, memory::FirstWindow, parts::CompactSpan};
+use super::{Parts, parts::CompactSpan, previous_run::FirstWindow};
 use crate::backfill::BackfillLink;
 
 /// How long a flow keeps its smaller batches after an HTTP receiver has failed one. If the receiver limits the size of
@@ -56,16 +57,27 @@ const LIMIT_HOLD_PERIOD: Duration = Duration::from_secs(10 * 60);
 /// By how many records the batch size limit changes, so that a batch ends at another record.
 const WINDOW_STEP_RECORDS: usize = 97;
 
-/// The state of the reader, as far as it affects the writer.
-#[derive(Clone, Copy, Default)]
-pub(super) struct ReaderState {
-    pub(super) is_open: bool,
-    /// Whether an HTTP response has ended normally, and the next request waits for its records to be committed.
-    pub(super) is_response_complete: bool,
-    /// Whether the reader or its upstream waits for each commit.
-    pub(super) awaits_commit: bool,
-    /// Whether the source has reported lost messages, and that report is not committed yet.
-    pub(super) has_losses: bool,
+/// What the feed is doing, as far as that affects the next write.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum FeedStage {
+    Open,
+    /// The reader or its upstream waits for each commit.
+    AwaitingCommit {
+        is_open: bool,
+    },
+    /// An HTTP response has ended normally, and the next request waits for its records to be committed.
+    ResponseComplete,
+    Closed,
+}
+
+impl FeedStage {
+    pub(super) fn is_open(self) -> bool {
+        matches!(self, FeedStage::Open | FeedStage::AwaitingCommit { is_open: true })
+    }
+
+    fn awaits_commit(self) -> bool {
+        matches!(self, FeedStage::AwaitingCommit { .. })
+    }
 }
 
 /// The time and position at which a source was opened.
@@ -107,6 +119,9 @@ struct Writes {
     in_flight: Option<PendingWrite>,
     /// The position that the write in flight will store, if any.
     submitted_position: Option<Position>,
+    /// A broker's losses that are not committed yet, each with whether the write in flight has its notice.
+    losses: Vec<(bool, BrokerLoss)>,
+    has_failed: bool,
 }
 
 impl WriteState {
@@ -156,7 +171,8 @@ impl Writer {
         let commits = commits.map(|commits| commits.run(&claimed, &parts.stop, parts.world.now()));
         // A batch that would be repeated must finish within a stop, so it stays small until the sink has proved fast.
         let initial = if repeats_interrupted_batches(&parts.spec) { MIN_WINDOW_RECORDS } else { BATCH_RECORDS };
-        let window = parts.memory.take_window(&parts.grant.flow);
+        let previous = parts.memory.previous_runs().remove(&parts.grant.flow);
+        let window = previous.as_ref().and_then(|run| run.window);
         let last_record = claimed.position.as_ref().and_then(|position| claimed.tag.record_at(position));
         let mut writes = WriteState::default();
         if let Some(position) = &claimed.position {
@@ -167,7 +183,7 @@ impl Writer {
         intake.window_held_for = CompactSpan::of(window.map(|it| it.held_for).filter(|it| !it.is_zero()));
         let mut schedule = Schedule::of(parts);
         schedule.awaits_more = window.is_some_and(|it| it.awaits_more);
-        if let Some(left) = parts.memory.carry_overs().take(&parts.grant.flow) {
+        if let Some(left) = previous {
             schedule.has_stored_before = left.has_stored_rows;
             if let Some(repeats) = left.repeats {
                 intake.decoder.restore_repeats(repeats);
@@ -247,6 +263,11 @@ impl Writer {
         self.ending.as_deref() == Some(&Exit::Stopped)
     }
 
+    /// True if the source has reported lost messages, and that report is not committed yet.
+    pub(super) fn has_losses(&self) -> bool {
+        self.writes.0.as_ref().is_some_and(|writes| !writes.losses.is_empty())
+    }
+
     pub(super) fn is_writing(&self) -> bool {
         self.writes.in_flight().is_some()
     }
@@ -321,12 +342,7 @@ impl Writer {
     }
 
     /// Handles the result of the write in flight, if it has completed. Returns true if it committed the reader's entries.
-    pub(super) fn poll_commit(
-        &mut self,
-        cx: &mut Context<'_>,
-        reader: ReaderState,
-        parts: &Parts,
-    ) -> Result<bool, Exit> {
+    pub(super) fn poll_commit(&mut self, cx: &mut Context<'_>, parts: &Parts) -> Result<bool, Exit> {
         if !self.is_writing() && self.commits.as_ref().is_some_and(RunningCommits::is_rewound) {
             // The fence would reject the next batch in the same way.
             self.intake.has_discarded = true;
@@ -357,7 +373,7 @@ impl Writer {
                     // An older record does not show that a new connection has repeated the old one.
                     self.writes.change().stored.skipped_rows =
                         if skipped > 0 && parts.spec.sink.skips_conflicts() { skipped as u32 } else { 0 };
-                    self.feed_committed(rows + skipped, position, reader, parts);
+                    self.feed_committed(rows + skipped, position, parts.world.now(), parts);
                 }
                 if rows + skipped > 0 {
                     let columns = &self.intake.decoder.monitor().columns;
@@ -369,11 +385,15 @@ impl Writer {
                 if rejected > 0 {
                     self.report_deleted_rejections(parts);
                 }
+                if is_of_feed && self.has_losses() {
+                    let losses = self.writes.change().losses.extract_if(.., |(is_submitted, _)| *is_submitted);
+                    losses.for_each(|(_, loss)| parts.loss_report(self.seq).send(loss.into()));
+                }
                 Ok(is_of_feed)
             }
             Written::Fenced { by } => Err(Exit::Fenced { by }),
             Written::Failed(reason) => {
-                parts.memory.set_window(&parts.grant.flow, self.window_after_failure(parts));
+                self.writes.change().has_failed = true;
                 Err(Exit::Failed(self.intake.redact(reason)))
             }
         }
@@ -402,9 +422,8 @@ impl Writer {
         FirstWindow { records: records.max(MIN_WINDOW_RECORDS), held_for, awaits_more }
     }
 
-    fn feed_committed(&mut self, rows: u64, position: Option<Position>, reader: ReaderState, parts: &Parts) {
-        let (gauge, now) = (&parts.gauge, parts.world.now());
-        let took = now.since(self.since);
+    fn feed_committed(&mut self, rows: u64, position: Option<Position>, now: Moment, parts: &Parts) {
+        let (gauge, took) = (&parts.gauge, now.since(self.since));
         let is_stalled = self.is_stall(took);
         let before =
             (is_stalled || self.intake.activity.silence.is_some()).then(|| self.writes.stored().position.clone());
@@ -429,7 +448,7 @@ impl Writer {
         self.intake.committed(now, took, parts.sink.pacing().time_for_rows(took));
         if has_progressed {
             self.backfill.iter_mut().for_each(|link| link.note_stored(self.writes.stored().position.as_ref(), now));
-            self.note_progress(now, reader, parts);
+            self.note_progress(now, parts);
         }
         if let Some(position) = before {
             self.report_ended_silence(position.clone(), parts);
@@ -442,7 +461,8 @@ impl Writer {
             // The old records of a standby's window do not show that the feed is behind.
             && !self.awaits_takeover()
         {
-            self.intake.decoder.monitor().note_times(now, parts.world.unix_micros() / 1_000, limit.max.0, times);
+            let unix_millis = parts.world.unix_micros() / 1_000;
+            self.intake.decoder.monitor().note_times(now, unix_millis, limit.max.0, times);
             gauge.set_findings(self.intake.decoder.findings());
         }
         if let Some(numbers) = self.intake.decoder.numbers().filter(|_| has_progressed) {

@@ -6,14 +6,14 @@
 use tenure_document::flow::{Reason, reason::Code};
 use tenure_flow_rules::{supervisor::Exit, symptom::MAX_GREETING_RECORDS};
 
-use super::{Parts, ReaderState, Writer};
+use super::{FeedStage, Parts, Writer};
 
 impl Writer {
     /// True if the next batch must wait for a record with a position, because it may contain only a greeting.
     ///
     /// # Errors
     /// Returns the pipeline's result if no such record can follow. The caller must discard what it has read.
-    pub(in crate::pipeline) fn awaits_position(&mut self, reader: ReaderState, parts: &Parts) -> Result<bool, Exit> {
+    pub(in crate::pipeline) fn awaits_position(&mut self, stage: FeedStage, parts: &Parts) -> Result<bool, Exit> {
         let intake = &mut self.intake;
         intake.needs_position &= intake.pending.position.as_ref().is_none_or(|position| position.0.is_empty());
         if !intake.needs_position {
@@ -21,7 +21,7 @@ impl Writer {
         }
         let is_past_greeting = intake.waiting() as u64 > MAX_GREETING_RECORDS || intake.is_full();
         match self.ending.as_deref() {
-            None if !is_past_greeting && !reader.awaits_commit => Ok(true),
+            None if !is_past_greeting && !stage.awaits_commit() => Ok(true),
             Some(Exit::Stopped) => Err(Exit::Stopped),
             None | Some(_) => {
                 let pointer = parts.spec.codec.position().map(|position| position.pointer()).unwrap_or_default();

@@ -28,7 +28,7 @@ use tenure_flow_rules::supervisor::Exit;
 use tenure_system::keyring::KeySource;
 use tracing::{info, warn};
 
-use super::{Parts, ReaderState, Writer};
+use super::{FeedStage, Parts, Writer};
 
 /// Number of rejected records that one transaction replays. It is small because the feed waits for the transaction,
 /// and a sink needs a trial insert for each row that the table rejects again.
@@ -249,13 +249,13 @@ impl Writer {
     ///
     /// A stop does not wait for the replay. A feed that was delivering records reconnects after one batch, because it
     /// might not send the missed records again. A polled feed delays its next request by at most one interval.
-    pub(in crate::pipeline) fn waits_for_replay(&mut self, reader: ReaderState, parts: &Parts) -> bool {
+    pub(in crate::pipeline) fn waits_for_replay(&mut self, stage: FeedStage, parts: &Parts) -> bool {
         let (Some(replay), Some(exit)) = (&mut self.replay, self.ending.as_deref()) else { return false };
         let Parts { spec, world, .. } = parts;
         match exit {
             Exit::Stopped => false,
             Exit::Failed(reason) if reason.code != Code::SourceEnded && replay.has_committed => {
-                if !reader.is_response_complete {
+                if stage != FeedStage::ResponseComplete {
                     return self.intake.activity.last_record == Moment(0);
                 }
                 let interval = spec.source.capabilities().poll_interval;
