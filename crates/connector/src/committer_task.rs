@@ -64,25 +64,37 @@ pub async fn cancelled<P>(commands: &mut mpsc::UnboundedReceiver<WriterCommand<P
     }
 }
 
-/// A committer that has received batches in the current round, and the flow of the first one.
-type RoundEntry = (mpsc::UnboundedSender<HandleRequest>, FlowId);
+/// The batches that flows have submitted during [`in_one_round`].
+#[derive(Default)]
+pub struct SubmittedRound {
+    /// Each committer that has received any, with the flow of its first one.
+    committers: Vec<(mpsc::UnboundedSender<HandleRequest>, FlowId)>,
+    batches: Vec<Arc<dyn AnyBatch>>,
+}
+
+impl SubmittedRound {
+    /// True if no [queued](PendingWrite::is_queued) write of the round is still in flight or has failed.
+    pub fn is_committed(&self) -> bool {
+        self.batches.iter().all(|batch| batch.is_committed())
+    }
+}
 
 thread_local! {
     /// Present during [`in_one_round`].
-    static ROUND: RefCell<Option<Vec<RoundEntry>>> = const { RefCell::new(None) };
+    static ROUND: RefCell<Option<SubmittedRound>> = const { RefCell::new(None) };
 }
 
 /// Runs `work`, which polls many flows. Their batches reach each committer together, and are then written at once.
-pub async fn in_one_round(work: impl FnOnce()) {
+pub async fn in_one_round(work: impl FnOnce()) -> SubmittedRound {
     // Tokio's timers and channels would otherwise pretend not to be ready once the task has used up its budget.
     unconstrained(async {
-        ROUND.set(Some(Vec::new()));
+        ROUND.set(Some(SubmittedRound::default()));
         work();
-        for (requests, flow) in ROUND.take().unwrap_or_default() {
-            drop(requests.send(HandleRequest::Hurry(flow)));
-        }
+        let mut round = ROUND.take().unwrap_or_default();
+        round.committers.drain(..).for_each(|(requests, flow)| drop(requests.send(HandleRequest::Hurry(flow))));
+        round
     })
-    .await;
+    .await
 }
 
 /// Sends a command to one writer without blocking.
@@ -125,8 +137,12 @@ enum TaskState {
 
 impl<P: Payload> AnyBatch for SharedBatch<P> {
     fn poll(&self, index: usize, cx: &Context<'_>) -> Poll<PendingWrite> {
-        let written = ready!(self.poll_reply(index, cx));
-        Poll::Ready(P::conclude(self.part(index).expect("only a sealed batch gets results"), written))
+        let (written, at) = ready!(self.poll_reply(index, cx));
+        Poll::Ready(P::conclude(self.part(index).expect("only a sealed batch gets results"), written).with_end(at))
+    }
+
+    fn is_committed(&self) -> bool {
+        self.has_only_commits()
     }
 
     fn identify(&self, index: usize) -> Option<(FlowId, u64)> {
@@ -172,13 +188,7 @@ impl<P: Payload> Group<P> {
         let (&Grant { ref flow, token, holder, origin, .. }, until) = (permit.grant, permit.until.cloned());
         // The task must see a strict flow's deadline without delay, even if the batch itself may wait.
         let is_urgent = !load.may_wait() || until.is_some();
-        let is_in_round = ROUND.with_borrow_mut(|round| {
-            let Some(round) = round else { return false };
-            if !round.iter().any(|(requests, _)| requests.same_channel(&self.requests)) {
-                round.push((self.requests.clone(), flow.clone()));
-            }
-            true
-        });
+        let is_in_round = ROUND.with_borrow(Option::is_some);
         let mut queue = self.queue.state.lock();
         let wakes = match queue.task {
             TaskState::Exited => return PendingWrite::done(gone()),
@@ -195,6 +205,15 @@ impl<P: Payload> Group<P> {
         queue.next_ticket += 1;
         let part = Submission { ticket, flow: flow.clone(), token, holder, origin, seq, target, until, load };
         let (batch, index) = queue.batches.add(part);
+        ROUND.with_borrow_mut(|round| {
+            let Some(SubmittedRound { committers, batches }) = round else { return };
+            if batches.last().is_none_or(|last| !std::ptr::addr_eq(Arc::as_ptr(last), Arc::as_ptr(&batch))) {
+                batches.push(batch.clone());
+                if !committers.iter().any(|(requests, _)| requests.same_channel(&self.requests)) {
+                    committers.push((self.requests.clone(), flow.clone()));
+                }
+            }
+        });
         if wakes {
             queue.task = TaskState::Woken;
             drop(queue);
@@ -228,7 +247,7 @@ impl<P> Drop for CommitterTask<P> {
         let open = queue.batches.take();
         drop(queue);
         for batch in self.taken.iter().filter_map(Weak::upgrade).chain(open) {
-            batch.parts().for_each(|part| part.reply(gone()));
+            batch.parts().for_each(|part| part.reply(gone(), self.world.now()));
         }
     }
 }
@@ -277,7 +296,7 @@ impl<P: Payload> CommitterTask<P> {
         let effects = self.machine.step_all(now, std::iter::once(first).chain(parts).chain(requests));
         self.queue.table_allowance.store(self.machine.table_allowance().as_millis() as u64, Ordering::Relaxed);
         for effect in effects {
-            self.carry_out(effect);
+            self.carry_out(effect, now);
         }
     }
 
@@ -304,11 +323,11 @@ impl<P: Payload> CommitterTask<P> {
         }
     }
 
-    fn carry_out(&mut self, effect: Effect<P>) {
+    fn carry_out(&mut self, effect: Effect<P>, now: Moment) {
         match effect {
             Effect::Do { batch, writer, work } => (self.writers[writer])(WriterCommand::Do(batch, work)),
             Effect::Cancel { batch, writer } => (self.writers[writer])(WriterCommand::Cancel(batch)),
-            Effect::Reply(part, written) => part.reply(written),
+            Effect::Reply(part, written) => part.reply(written, now),
         }
     }
 }
@@ -361,6 +380,42 @@ mod tests {
         }
     }
 
+    fn grant() -> Grant {
+        Grant {
+            flow: FlowId::new("f").expect("an id"),
+            token: Token::first(1, 1),
+            holder: Holder(1),
+            origin: 0,
+            context: None,
+            validity: Validity::until(Moment(u64::MAX)),
+            on_lease_loss: OnLeaseLoss::RideThrough,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_round_is_committed_only_once_its_writes_have_succeeded_and_they_keep_their_time() {
+        let failure = WorkResult::TableUnusable { target: None, reason: Reason::new(Code::SinkRefuses, "dropped") };
+        for (outcome, is_success) in [(WorkResult::Done { rejected_rows: Vec::new() }, true), (failure, false)] {
+            let ((command, mut commands), (result, results)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+            let (world, writer) = (Arc::new(Busy::default()), move |order| drop(command.send(order)));
+            let group = Group::start(world.clone(), Rng::from_seed(1), vec![Box::new(writer)], results);
+            let (grant, mut write) = (grant(), None);
+            let permit = grant.permit(Moment(0)).unwrap();
+            let round = in_one_round(|| write = Some(group.write(permit, 1, "t".into(), OneRow))).await;
+            let Some(WriterCommand::Do(batch, _)) = commands.recv().await else { panic!("nothing is written") };
+            assert!(!round.is_committed());
+
+            result.send((batch, outcome)).unwrap();
+            // The next write starts only after the result of the first one.
+            let _next = group.write(grant.permit(Moment(0)).unwrap(), 2, "t".into(), OneRow);
+            commands.recv().await.unwrap();
+            assert_eq!(round.is_committed(), is_success);
+            let (mut write, before) = (write.unwrap(), world.now());
+            assert_eq!(matches!((&mut write).await, Written::Committed { .. }), is_success);
+            assert!(write.ended_at().unwrap() < before);
+        }
+    }
+
     #[tokio::test]
     async fn the_committer_timer_fires_even_if_its_deadline_passes_during_processing() {
         let (result, results) = mpsc::unbounded_channel();
@@ -369,15 +424,7 @@ mod tests {
             WriterCommand::Cancel(_) => {}
         };
         let group = Group::start(Arc::new(Busy::default()), Rng::from_seed(1), vec![Box::new(writer)], results);
-        let grant = Grant {
-            flow: FlowId::new("f").expect("an id"),
-            token: Token::first(1, 1),
-            holder: Holder(1),
-            origin: 0,
-            context: None,
-            validity: Validity::until(Moment(u64::MAX)),
-            on_lease_loss: OnLeaseLoss::RideThrough,
-        };
+        let grant = grant();
         for seq in 1..100 {
             let permit = grant.permit(Moment(0)).expect("it is valid");
             let written = group.write(permit, seq, "t".into(), OneRow);

@@ -152,6 +152,7 @@ pub struct ConditionTimer(AtomicU64);
 
 impl ConditionTimer {
     /// Marks the condition as true from `since`. If it is already true, the earlier start time is kept.
+    #[inline]
     pub fn start(&self, since: Moment) {
         // Only the pipeline writes this value, so there is no race between the load and the store.
         if !self.is_started() {
@@ -160,6 +161,7 @@ impl ConditionTimer {
     }
 
     /// Marks the condition as false.
+    #[inline]
     pub fn clear(&self) {
         if self.is_started() {
             self.0.store(0, Ordering::Relaxed);
@@ -167,6 +169,7 @@ impl ConditionTimer {
     }
 
     /// Returns whether the condition is true.
+    #[inline]
     pub fn is_started(&self) -> bool {
         self.0.load(Ordering::Relaxed) != 0
     }
@@ -218,6 +221,7 @@ impl Gauge {
     }
 
     /// Records a position that the sink has just committed, or already held when the flow started.
+    #[inline]
     pub fn set_position(&self, position: Position) {
         *self.position.lock() = Some(position);
     }
@@ -336,6 +340,7 @@ impl Gauge {
     }
 
     /// Returns true if [`Gauge::findings`] has a result. The flow's reasons can then change without any activity.
+    #[inline]
     pub fn has_findings(&self) -> bool {
         self.has(Excerpt::Findings)
     }
@@ -349,6 +354,7 @@ impl Gauge {
     }
 
     /// Replaces what the monitors have found in the data.
+    #[inline]
     pub fn set_findings(&self, findings: Option<DataFindings>) {
         if findings.is_some() || self.has_findings() {
             self.mark(Excerpt::Findings, findings.is_some());

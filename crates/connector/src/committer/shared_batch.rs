@@ -8,6 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_codec::record::OpenRows;
+use tenure_document::moment::Moment;
 
 use super::{Payload, Submission};
 use crate::sink::Written;
@@ -28,7 +29,8 @@ pub(crate) struct SharedBatch<P> {
 #[derive(Debug)]
 enum PartReply {
     Awaited(Option<Waker>),
-    Ready(Written),
+    /// The result, and when the committer had it.
+    Ready(Written, Moment),
     Taken,
 }
 
@@ -64,14 +66,21 @@ impl<P> SharedBatch<P> {
         Some(&self.parts.get()?[index])
     }
 
-    pub(crate) fn poll_reply(&self, index: usize, cx: &Context<'_>) -> Poll<Written> {
+    /// True if every flow has taken its result, or will find that its part is committed.
+    pub(crate) fn has_only_commits(&self) -> bool {
+        let is_settled =
+            |it: &PartReply| matches!(it, PartReply::Taken | PartReply::Ready(Written::Committed { .. }, _));
+        self.replies.lock().iter().all(is_settled)
+    }
+
+    pub(crate) fn poll_reply(&self, index: usize, cx: &Context<'_>) -> Poll<(Written, Moment)> {
         let reply = &mut self.replies.lock()[index];
         if let PartReply::Awaited(waker) = reply {
             waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
             return Poll::Pending;
         }
         match std::mem::replace(reply, PartReply::Taken) {
-            PartReply::Ready(written) => Poll::Ready(written),
+            PartReply::Ready(written, at) => Poll::Ready((written, at)),
             PartReply::Awaited(_) | PartReply::Taken => panic!("a write was polled after its result"),
         }
     }
@@ -79,11 +88,11 @@ impl<P> SharedBatch<P> {
 
 impl<P> BatchPart<P> {
     /// Passes a result to the flow, unless it has got one already.
-    pub(crate) fn reply(&self, written: Written) {
+    pub(crate) fn reply(&self, written: Written, now: Moment) {
         let mut replies = self.batch.replies.lock();
         let PartReply::Awaited(waker) = &mut replies[self.index] else { return };
         let waker = waker.take();
-        replies[self.index] = PartReply::Ready(written);
+        replies[self.index] = PartReply::Ready(written, now);
         drop(replies);
         waker.into_iter().for_each(Waker::wake);
     }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
+use tenure_document::moment::Moment;
 
 use super::{Written, queued_part::QueuedPart};
 
@@ -17,8 +18,8 @@ enum WriteStage {
     /// The batch is in a committer's queue, and needs no future of its own.
     Queued(QueuedPart),
     Running(BoxFuture<'static, PendingWrite>),
-    /// `None` once the result has been returned.
-    Done(Option<Written>),
+    /// The result until it has been returned, and the value of [`PendingWrite::ended_at`].
+    Done(Option<Written>, Option<Moment>),
 }
 
 impl PendingWrite {
@@ -34,11 +35,32 @@ impl PendingWrite {
 
     /// Returns a write whose result is known.
     pub fn done(written: Written) -> PendingWrite {
-        PendingWrite(WriteStage::Done(Some(written)))
+        PendingWrite(WriteStage::Done(Some(written), None))
     }
 
     pub(crate) fn queued(part: QueuedPart) -> PendingWrite {
         PendingWrite(WriteStage::Queued(part))
+    }
+
+    /// Notes when the result was known, unless the write continues.
+    #[inline]
+    pub(crate) fn with_end(mut self, time: Moment) -> PendingWrite {
+        if let WriteStage::Done(_, ended_at) = &mut self.0 {
+            *ended_at = Some(time);
+        }
+        self
+    }
+
+    /// True if the write is with a committer, and therefore proceeds without being polled.
+    #[inline]
+    pub fn is_queued(&self) -> bool {
+        matches!(self.0, WriteStage::Queued(_))
+    }
+
+    /// Returns when a queued write has ended, which may be long before the poll that returned its result.
+    #[inline]
+    pub fn ended_at(&self) -> Option<Moment> {
+        if let WriteStage::Done(_, ended_at) = self.0 { ended_at } else { None }
     }
 }
 
@@ -50,7 +72,7 @@ impl Future for PendingWrite {
             *self = match &mut self.0 {
                 WriteStage::Queued(part) => ready!(part.poll(cx)),
                 WriteStage::Running(work) => ready!(work.as_mut().poll(cx)),
-                WriteStage::Done(written) => return Poll::Ready(written.take().expect("a write has one result")),
+                WriteStage::Done(written, _) => return Poll::Ready(written.take().expect("a write has one result")),
             };
         }
     }

@@ -20,6 +20,7 @@ pub(crate) enum HandleRequest {
 /// A shared batch of any sink.
 pub(crate) trait AnyBatch: Send + Sync {
     fn poll(&self, index: usize, cx: &Context<'_>) -> Poll<PendingWrite>;
+    fn is_committed(&self) -> bool;
     /// Returns a part's flow and the number of its ticket, or `None` while the batch is open.
     fn identify(&self, index: usize) -> Option<(FlowId, u64)>;
 }

@@ -37,7 +37,9 @@ enum Paused {
 /// What a pipeline has done in its turn in the shard.
 pub(super) enum TurnEnd {
     /// It waits for input, or for the first round after this time.
-    Waiting(Option<Moment>),
+    Waiting(Moment),
+    /// It waits for input, and for the result of a write that it has just queued. Only a failure is urgent.
+    Submitted,
     /// It has more to do than a turn allows.
     Busy,
     /// It is ending or reconnecting, which its own task does without delay.
@@ -110,7 +112,7 @@ impl Pipeline {
     /// Polls the pipeline in the shard. Unlike [`Pipeline::poll`], this reads all that has arrived before it starts a
     /// write, because the rest would have to wait for the next round. `has_input` is false if nothing has woken the flow.
     pub(super) fn take_turn(&mut self, cx: &mut Context<'_>, has_input: bool) -> Result<TurnEnd, Exit> {
-        // A write is checked in every round, so its result need not wake the flow.
+        // The shard checks the writes in every round, so a result need not wake the flow.
         let unwoken = &mut Context::from_waker(Waker::noop());
         self.alarm = None;
         self.poll_commit(unwoken)?;
@@ -128,15 +130,15 @@ impl Pipeline {
                     if self.writer.is_writing_beside_feed() {
                         break;
                     }
+                    if self.feed.is_caught_up() && self.writer.may_learn_result_later(&self.parts) {
+                        return Ok(TurnEnd::Submitted);
+                    }
                     self.poll_commit(unwoken)?;
                 }
                 // The next entries of a backlog may have waited for that step.
                 if self.feed.is_caught_up() || self.read(cx)?.is_pending() {
-                    return Ok(TurnEnd::Waiting(if self.writer.is_writing() {
-                        Some(Moment(0))
-                    } else {
-                        self.deadline()
-                    }));
+                    let due = if self.writer.is_writing() { Some(Moment(0)) } else { self.deadline() };
+                    return Ok(TurnEnd::Waiting(due.unwrap_or(Moment(u64::MAX))));
                 }
             }
             if !self.feed.is_caught_up() {
@@ -179,14 +181,12 @@ impl Pipeline {
         self.feed.prefetch();
     }
 
-    /// Loads the state whose addresses [`Pipeline::prefetch`] has loaded. Only a flow that `has_input` decodes records.
+    /// Loads the state whose addresses [`Pipeline::prefetch`] has loaded.
     #[inline]
-    pub(super) fn prefetch_rest(&self, has_input: bool) {
+    pub(super) fn prefetch_rest(&self) {
         self.parts.sink.prefetch();
         self.feed.prefetch_rest();
-        if has_input {
-            self.writer.prefetch_for_record();
-        }
+        self.writer.prefetch_for_record();
     }
 
     /// Does the most important work that is possible besides writing: decoding, ending or reading.
@@ -209,7 +209,7 @@ impl Pipeline {
 
     /// Handles the result of the write in flight.
     #[inline]
-    fn poll_commit(&mut self, cx: &mut Context<'_>) -> Result<(), Exit> {
+    pub(super) fn poll_commit(&mut self, cx: &mut Context<'_>) -> Result<(), Exit> {
         let Pipeline { parts, feed, writer, .. } = self;
         if writer.poll_commit(cx, parts)? {
             feed.committed(writer, parts);

@@ -2,7 +2,8 @@
 //!
 //! Waking up for each small message costs more than handling the message, so the shard lets messages collect. A round
 //! checks all sockets with one system call, gives each flow that has work one turn, and submits the rows of all of them
-//! together. The next round passes on the result.
+//! together. If the next round finds them all committed, each flow takes its result with its next record.
+//! Otherwise they all get a turn at once.
 //!
 //! A flow remains only while it does nothing but read a slow feed and write its rows. Its own task takes it back for
 //! anything else, so a flood, a reconnect, a stop or a panic does not hold up the others. If the shard cannot keep up,
@@ -22,18 +23,19 @@ use std::{
 
 use parking_lot::Mutex;
 use tenure_codec::prefetch::prefetch;
-use tenure_connector::{committer_task::in_one_round, world::World};
-use tenure_document::moment::Moment;
+use tenure_connector::{
+    committer_task::{SubmittedRound, in_one_round},
+    world::World,
+};
+use tenure_document::{id::FlowId, moment::Moment};
 use tenure_flow_rules::{
-    reads::{MAX_ROUND_DURATION, ROUND_INTERVAL, ThreadChoice},
+    reads::{MAX_RESULT_DELAY, MAX_ROUND_DURATION, ROUND_INTERVAL, ThreadChoice},
     supervisor::Exit,
 };
 use tenure_net::socket::{FeedSocket, Poller, SocketState};
 use tracing::warn;
 
 use super::running::{Pipeline, Running, TurnEnd};
-
-const NEVER: Moment = Moment(u64::MAX);
 
 /// A node's shard. Clones share the same state.
 #[derive(Clone)]
@@ -51,7 +53,7 @@ struct ShardState {
 /// What has happened since the last round.
 #[derive(Default)]
 struct Inbox {
-    joined: Vec<Arc<ShardMember>>,
+    joined: Vec<(FlowId, Arc<ShardMember>)>,
     woken: Vec<usize>,
     /// The indexes that no flow uses, and the number of all indexes.
     free: Vec<usize>,
@@ -81,6 +83,7 @@ enum Membership {
 
 /// What the shard knows about a member without touching its memory.
 struct MemberSchedule {
+    flow: FlowId,
     member: Arc<ShardMember>,
     waker: Waker,
     /// When the flow needs its next turn.
@@ -119,13 +122,17 @@ impl ShardState {
     async fn run(&self, world: &dyn World) {
         let (mut schedules, mut turns) = (Vec::new(), Vec::new());
         loop {
+            let mut submitted = SubmittedRound::default();
             let mut began = poll_fn(|cx| self.poll_flows(cx).map(|()| world.now())).await;
             while self.has_flows() {
                 let rest = began.after(ROUND_INTERVAL).since(world.now());
                 world.sleep(rest.max(ROUND_INTERVAL - MAX_ROUND_DURATION)).await;
                 began = world.now();
+                if mem::take(&mut submitted).is_committed() {
+                    turns.clear();
+                }
                 self.find_turns(began, &mut schedules, &mut turns);
-                in_one_round(|| self.take_turns(world, began, &mut schedules, &turns)).await;
+                submitted = in_one_round(|| self.take_turns(world, began, &mut schedules, &turns)).await;
             }
         }
     }
@@ -140,16 +147,16 @@ impl ShardState {
         if self.has_flows() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Lists the indexes of the flows that have work.
+    /// Lists the indexes of the flows that have work. Those that are in `turns` already get another turn.
     fn find_turns(&self, now: Moment, schedules: &mut Vec<Option<MemberSchedule>>, turns: &mut Vec<usize>) {
         // A flow is in the inbox before its socket is watched, so the sockets must be checked first.
         let mut changed = Vec::new();
         self.poller.iter().for_each(|poller| poller.check(|index, readiness| changed.push((index, readiness))));
         let mut inbox = self.inbox.lock();
         schedules.resize_with(inbox.indexes, || None);
-        for member in inbox.joined.drain(..) {
+        for (flow, member) in inbox.joined.drain(..) {
             let (index, waker) = (member.index, Waker::from(Arc::clone(&member)));
-            schedules[index] = Some(MemberSchedule { member, waker, due: now, input: None });
+            schedules[index] = Some(MemberSchedule { flow, member, waker, due: now, input: None });
         }
         for (index, readiness) in inbox.woken.drain(..).map(|index| (index, SocketState::Empty)).chain(changed) {
             schedules[index]
@@ -157,28 +164,26 @@ impl ShardState {
                 .for_each(|schedule| (schedule.due, schedule.input) = (now, schedule.input.max(Some(readiness))));
         }
         drop(inbox);
-        turns.clear();
-        turns.extend(
-            (0..schedules.len()).filter(|index| schedules[*index].as_ref().is_some_and(|schedule| schedule.due <= now)),
-        );
+        turns.drain(..).for_each(|index| schedules[index].iter_mut().for_each(|schedule| schedule.due = now));
+        turns.extend((0..schedules.len()).filter(|index| schedules[*index].as_ref().is_some_and(|it| it.due <= now)));
+        // A transaction has its flows in this order, so the sink then reads the batches from start to end.
+        turns.sort_by_key(|index| schedules[*index].as_ref().map(|schedule| &schedule.flow));
     }
 
     fn take_turns(&self, world: &dyn World, began: Moment, schedules: &mut [Option<MemberSchedule>], turns: &[usize]) {
         for (turn, index) in turns.iter().enumerate() {
             // Each step needs the addresses that the previous one has loaded.
-            let later = |turns_ahead: usize| schedules[*turns.get(turn + turns_ahead)?].as_ref();
-            later(4).into_iter().for_each(|schedule| prefetch(&*schedule.member));
-            later(3).into_iter().for_each(|schedule| schedule.member.peek(prefetch));
-            later(2).into_iter().for_each(|schedule| schedule.member.peek(Pipeline::prefetch));
-            later(1)
-                .into_iter()
-                .for_each(|schedule| schedule.member.peek(|flow| flow.prefetch_rest(schedule.input.is_some())));
-            let (Some(schedule), now) = (&mut schedules[*index], world.now()) else { continue };
-            let input = schedule.input.take();
-            if let Some(due) =
-                schedule.member.take_turn(&schedule.waker, input, now, now.since(began) >= MAX_ROUND_DURATION)
-            {
-                schedule.due = due;
+            let later = |turns_ahead: usize| Some(&*schedules[*turns.get(turn + turns_ahead)?].as_ref()?.member);
+            later(4).into_iter().for_each(prefetch);
+            later(3).into_iter().for_each(|member| member.peek(prefetch));
+            later(2).into_iter().for_each(|member| member.peek(Pipeline::prefetch));
+            later(1).into_iter().for_each(|member| member.peek(Pipeline::prefetch_rest));
+            let (Some(MemberSchedule { member, waker, due, input, .. }), now) = (&mut schedules[*index], world.now())
+            else {
+                continue;
+            };
+            if let Some(next) = member.take_turn(waker, input.take(), now, now.since(began) >= MAX_ROUND_DURATION) {
+                *due = next;
             } else {
                 schedules[*index] = None;
                 self.inbox.lock().free.push(*index);
@@ -209,7 +214,8 @@ impl ShardMember {
         };
         let end = catch_unwind(AssertUnwindSafe(turn));
         match end {
-            Ok(Ok(TurnEnd::Waiting(due))) if is_slow(choice, pipeline, now) => return Some(due.unwrap_or(NEVER)),
+            Ok(Ok(TurnEnd::Waiting(due))) if is_slow(choice, pipeline, now) => return Some(due),
+            Ok(Ok(TurnEnd::Submitted)) if is_slow(choice, pipeline, now) => return Some(now.after(MAX_RESULT_DELAY)),
             Ok(Ok(TurnEnd::Busy)) => choice.leave(now),
             _ => (),
         }
@@ -261,18 +267,20 @@ impl Candidate {
         flow.0.feed.socket().into_iter().for_each(FeedSocket::leave_poller);
         // The feed is dropped during the panic, as if its own task had polled it.
         let exit = end.unwrap_or_else(|panic| resume_unwind(panic));
+        // A write whose result has been waiting must not look late.
+        let exit = exit.or_else(|| flow.0.poll_commit(&mut Context::from_waker(Waker::noop())).err().map(Box::new));
         (flow, exit)
     }
 
     fn join(&mut self, flow: Running, task: Waker) -> MembershipGuard {
-        let (shard, now) = (&self.shard.0, flow.0.parts.world.now());
+        let (shard, id, now) = (&self.shard.0, flow.0.parts.grant.flow.clone(), flow.0.parts.world.now());
         let mut inbox = shard.inbox.lock();
         let index = inbox.free.pop().unwrap_or(inbox.indexes);
         inbox.indexes = inbox.indexes.max(index + 1);
         let membership = Mutex::new(Membership::Present { flow, choice: mem::take(&mut self.choice), task });
         let member =
             Arc::new(ShardMember { shard: Arc::downgrade(shard), index, is_woken: AtomicBool::new(false), membership });
-        inbox.joined.push(Arc::clone(&member));
+        inbox.joined.push((id, Arc::clone(&member)));
         inbox.waker.take().into_iter().for_each(Waker::wake);
         drop(inbox);
         if let (Membership::Present { flow, .. }, Some(poller)) = (&mut *member.membership.lock(), &shard.poller) {

@@ -397,6 +397,7 @@ impl RunningCommits {
 
     /// True if the sink lacks commits, so that the flow must claim its fence again. The task that watches the flow's
     /// [`StopSignal`] is woken when this becomes true.
+    #[inline]
     pub fn is_rewound(&self) -> bool {
         self.0.is_rewound.load(Ordering::Acquire)
     }

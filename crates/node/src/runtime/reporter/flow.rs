@@ -37,7 +37,7 @@ use crate::status::{FlowReport, Rates};
 /// Minimum time over which a rate is measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_millis(500);
 
-/// A write that has not lasted this long is no reason to look for problems. A slow feed's result takes a round.
+/// A write that has not lasted this long is no reason to look for problems.
 const USUAL_WRITE_DURATION: Duration = Duration::from_millis(250);
 
 /// The detectors of problems that all flows of a node share.

@@ -272,6 +272,14 @@ impl Writer {
         self.writes.in_flight().is_some()
     }
 
+    /// True if the write in flight needs no polling, and only the flow's counters wait for its success.
+    pub(super) fn may_learn_result_later(&self, parts: &Parts) -> bool {
+        self.writes.in_flight().and_then(|writes| writes.in_flight.as_ref()).is_some_and(PendingWrite::is_queued)
+            && parts.grant.on_lease_loss != OnLeaseLoss::Stop
+            && self.recovery.as_ref().is_none_or(|recovery| recovery.has_commit())
+            && (self.backfill.is_none() && self.replay.is_none() && !self.is_limited())
+    }
+
     /// True if every entry that the writer has received is committed.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_writing() && self.intake.is_empty()
@@ -302,7 +310,6 @@ impl Writer {
             self.intake.has_discarded = true;
             return Err(lease_unconfirmed());
         };
-        parts.gauge.writing.start(self.since);
         (self.schedule.write_may_wait, batch.tap) = (batch.may_wait, parts.gauge.tap());
         if let Some(listener) = batch.tap.listener() {
             listener.batch(&batch, &parts.spec, self.intake.viewer_redactor().as_ref());
@@ -349,8 +356,11 @@ impl Writer {
             return Err(Exit::Fenced { by: parts.grant.token });
         }
         let polled = self.writes.0.as_mut().and_then(|writes| Some(writes.in_flight.as_mut()?.poll_unpin(cx)));
-        let Some(Poll::Ready(written)) = polled else { return Ok(false) };
-        self.writes.change().in_flight = None;
+        let Some(Poll::Ready(written)) = polled else {
+            polled.into_iter().for_each(|_| parts.gauge.writing.start(self.since));
+            return Ok(false);
+        };
+        let ended_at = self.writes.change().in_flight.take().and_then(|write| write.ended_at());
         let position = self.writes.change().submitted_position.take();
         parts.gauge.writing.clear();
         self.intake.has_discarded |= !matches!(written, Written::Committed { .. });
@@ -373,7 +383,7 @@ impl Writer {
                     // An older record does not show that a new connection has repeated the old one.
                     self.writes.change().stored.skipped_rows =
                         if skipped > 0 && parts.spec.sink.skips_conflicts() { skipped as u32 } else { 0 };
-                    self.feed_committed(rows + skipped, position, parts.world.now(), parts);
+                    self.feed_committed(rows + skipped, position, ended_at.unwrap_or_else(|| parts.world.now()), parts);
                 }
                 if rows + skipped > 0 {
                     let columns = &self.intake.decoder.monitor().columns;
@@ -461,7 +471,7 @@ impl Writer {
             // The old records of a standby's window do not show that the feed is behind.
             && !self.awaits_takeover()
         {
-            let unix_millis = parts.world.unix_micros() / 1_000;
+            let unix_millis = parts.world.unix_micros() / 1_000 - parts.world.now().since(now).as_millis() as i64;
             self.intake.decoder.monitor().note_times(now, unix_millis, limit.max.0, times);
             gauge.set_findings(self.intake.decoder.findings());
         }

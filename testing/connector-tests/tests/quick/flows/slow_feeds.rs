@@ -365,6 +365,24 @@ async fn a_panic_in_the_shard_ends_only_its_own_flow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_write_in_the_shard_is_shown_and_a_failed_one_ends_only_its_own_flow() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let mut flows = flows_in_shard(&node, &file).await;
+    let database = Connection::open(&file).unwrap();
+    database
+        .execute_batch("BEGIN IMMEDIATE; UPDATE tenure_flow_fence SET epoch = epoch + 1 WHERE flow = 'f0'")
+        .unwrap();
+    send_to_all(&mut flows, 2).await;
+    eventually("the writes are late", || flows.iter().all(|flow| flow.gauge.writing.is_started())).await;
+    database.execute_batch("COMMIT").unwrap();
+    assert!(matches!(flows.remove(0).task.await.unwrap(), Exit::Fenced { .. }));
+    join_all(flows.iter().map(|flow| flow.wait_for(2))).await;
+    assert_eq!(query(&file, "SELECT printf('%d', count(*)) FROM trades"), [(2 * FLOWS - 1).to_string()]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_flows_that_a_long_round_has_not_reached_are_read_by_their_tasks() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("feeds.db");
