@@ -42,14 +42,29 @@ pub(crate) async fn open(
     let stream = FeedSocket::from(route.open_socket(&tcp.address, tcp.tls).await?.0);
     if !tcp.tls {
         return Ok(begin(
-            Connection { stream: ReadToEnd::new(stream), call, close: End::Closed, out: Vec::new() },
+            Connection {
+                stream: ReadToEnd::new(stream),
+                call,
+                close: End::Closed,
+                out: Vec::new(),
+                is_flushing: false,
+            },
             script,
         ));
     }
     // A TLS session is large, and plain connections should not reserve memory for one.
     Box::pin(async move {
         let stream = trust.encrypt(route.files, &tcp.address, stream, || call.was_closed()).await?;
-        Ok(begin(Connection { stream: ReadToEnd::new(stream), call, close: End::Record, out: Vec::new() }, script))
+        Ok(begin(
+            Connection {
+                stream: ReadToEnd::new(stream),
+                call,
+                close: End::Record,
+                out: Vec::new(),
+                is_flushing: false,
+            },
+            script,
+        ))
     })
     .await
 }
@@ -62,11 +77,13 @@ struct Connection<S> {
     close: End,
     /// Bytes queued for sending.
     out: Vec<u8>,
+    /// Whether the stream may still have bytes in a buffer of its own, as TLS does.
+    is_flushing: bool,
 }
 
 impl<S: FeedStream> Source for Connection<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        if !self.out.is_empty()
+        if (!self.out.is_empty() || self.is_flushing)
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(reason));
@@ -106,8 +123,9 @@ impl<S: FeedStream> DuplexSource for Connection<S> {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
-        let sent = ready!(poll_send(&mut self.stream, cx, &mut self.out));
-        Poll::Ready(sent.map_err(|error| connection_failed(self.call.address(), &error)))
+        let sent = poll_send(&mut self.stream, cx, &mut self.out);
+        self.is_flushing = sent.is_pending();
+        sent.map_err(|error| connection_failed(self.call.address(), &error))
     }
 }
 

@@ -205,13 +205,16 @@ fn greet<S: FeedStream + 'static>(
         call,
         is_finite: target.is_finite,
     };
-    begin(Socket { stream: ReadToEnd::new(stream), unread: Bytes::copy_from_slice(&received), session }, script)
+    let unread = Bytes::copy_from_slice(&received);
+    begin(Socket { stream: ReadToEnd::new(stream), unread, is_flushing: false, session }, script)
 }
 
 struct Socket<S> {
     stream: S,
     /// The rest of the latest read. Each poll delivers one message, which bounds what decompression can make of it.
     unread: Bytes,
+    /// Whether the stream may still have frames in a buffer of its own, as TLS does.
+    is_flushing: bool,
     session: SocketSession,
 }
 
@@ -228,12 +231,12 @@ struct SocketSession {
 
 impl<S: FeedStream> Source for Socket<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        if !self.session.out.is_empty()
+        if (!self.session.out.is_empty() || self.is_flushing)
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(reason));
         }
-        let Socket { stream, unread, session } = self;
+        let Socket { stream, unread, session, .. } = self;
         let rest = if unread.is_empty() {
             let limit = MAX_READ_AHEAD_BYTES.saturating_add(session.frames.remaining() as usize);
             let read = poll_read_at_most(limit, stream, cx, |it| session.receive(it, take).map(Bytes::copy_from_slice));
@@ -273,6 +276,7 @@ impl<S: FeedStream> DuplexSource for Socket<S> {
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
         let sent = poll_send(&mut self.stream, cx, &mut self.session.out);
+        self.is_flushing = sent.is_pending();
         sent.map_err(|error| self.session.connection_failed(&error.into()))
     }
 

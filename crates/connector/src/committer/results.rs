@@ -39,7 +39,8 @@ impl<P: Payload> Committer<P> {
             self.pace.adapt(rows, tables.len(), now.since(since));
             self.pace.committed(now.since(since));
             let others = self.open.values().flat_map(|open| &open.entries).chain(&self.ready);
-            others.chain(self.suspects.iter().flatten()).for_each(|entry| tables.add(&entry.submission.target));
+            let retried = self.suspects.iter().chain(self.later.iter().map(|(_, group)| group));
+            others.chain(retried.flatten()).for_each(|entry| tables.add(&entry.submission.target));
             self.recent_tables = tables.len();
         }
         let round = Round { now, writer, suspect };

@@ -66,10 +66,12 @@ impl<P> SharedBatch<P> {
         Some(&self.parts.get()?[index])
     }
 
-    /// True if every flow has taken its result, or will find that its part is committed.
+    /// True if every flow has taken its result, or will find its part committed with nothing to report. Storing a rejected
+    /// record can delete older ones, which is a loss.
     pub(crate) fn has_only_commits(&self) -> bool {
-        let is_settled =
-            |it: &PartReply| matches!(it, PartReply::Taken | PartReply::Ready(Written::Committed { .. }, _));
+        let is_settled = |it: &PartReply| {
+            matches!(it, PartReply::Taken | PartReply::Ready(Written::Committed { rejected: 0, .. }, _))
+        };
         self.replies.lock().iter().all(is_settled)
     }
 

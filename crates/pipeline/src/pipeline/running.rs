@@ -35,6 +35,7 @@ enum Paused {
 }
 
 /// What a pipeline has done in its turn in the shard.
+#[derive(Clone, Copy)]
 pub(super) enum TurnEnd {
     /// It waits for input, or for the first round after this time.
     Waiting(Moment),

@@ -3,7 +3,7 @@
 //! Waking up for each small message costs more than handling the message, so the shard lets messages collect. A round
 //! checks all sockets with one system call, gives each flow that has work one turn, and submits the rows of all of them
 //! together. If the next round finds them all committed, each flow takes its result with its next record.
-//! Otherwise they all get a turn at once.
+//! Otherwise they get a turn at once.
 //!
 //! A flow remains only while it does nothing but read a slow feed and write its rows. Its own task takes it back for
 //! anything else, so a flood, a reconnect, a stop or a panic does not hold up the others. If the shard cannot keep up,
@@ -132,7 +132,7 @@ impl ShardState {
                     turns.clear();
                 }
                 self.find_turns(began, &mut schedules, &mut turns);
-                submitted = in_one_round(|| self.take_turns(world, began, &mut schedules, &turns)).await;
+                submitted = in_one_round(|| self.take_turns(world, began, &mut schedules, &mut turns)).await;
             }
         }
     }
@@ -170,7 +170,15 @@ impl ShardState {
         turns.sort_by_key(|index| schedules[*index].as_ref().map(|schedule| &schedule.flow));
     }
 
-    fn take_turns(&self, world: &dyn World, began: Moment, schedules: &mut [Option<MemberSchedule>], turns: &[usize]) {
+    /// Leaves in `turns` the flows that have submitted a batch, and will not check on it in the next round.
+    fn take_turns(
+        &self,
+        world: &dyn World,
+        began: Moment,
+        schedules: &mut [Option<MemberSchedule>],
+        turns: &mut Vec<usize>,
+    ) {
+        let mut unchecked = Vec::with_capacity(turns.len());
         for (turn, index) in turns.iter().enumerate() {
             // Each step needs the addresses that the previous one has loaded.
             let later = |turns_ahead: usize| Some(&*schedules[*turns.get(turn + turns_ahead)?].as_ref()?.member);
@@ -182,13 +190,19 @@ impl ShardState {
             else {
                 continue;
             };
-            if let Some(next) = member.take_turn(waker, input.take(), now, now.since(began) >= MAX_ROUND_DURATION) {
-                *due = next;
-            } else {
-                schedules[*index] = None;
-                self.inbox.lock().free.push(*index);
+            match member.take_turn(waker, input.take(), now, now.since(began) >= MAX_ROUND_DURATION) {
+                TurnEnd::Waiting(next) => *due = next,
+                TurnEnd::Submitted => {
+                    *due = now.after(MAX_RESULT_DELAY);
+                    unchecked.push(*index);
+                }
+                TurnEnd::Busy | TurnEnd::Interrupted => {
+                    schedules[*index] = None;
+                    self.inbox.lock().free.push(*index);
+                }
             }
         }
+        *turns = unchecked;
     }
 }
 
@@ -200,12 +214,14 @@ impl ShardMember {
         }
     }
 
-    /// Returns when the flow needs its next turn, or `None` if it has left.
-    fn take_turn(&self, waker: &Waker, input: Option<SocketState>, now: Moment, is_too_late: bool) -> Option<Moment> {
+    /// Returns [`TurnEnd::Interrupted`] if the flow has left the shard, for whatever reason.
+    fn take_turn(&self, waker: &Waker, input: Option<SocketState>, now: Moment, is_too_late: bool) -> TurnEnd {
         // A swap, unlike a store, makes the writes of every earlier waker visible to the turn.
         let has_input = self.is_woken.swap(false, Ordering::AcqRel) || input.is_some();
         let mut membership = self.membership.lock();
-        let Membership::Present { flow: Running(pipeline), choice, .. } = &mut *membership else { return None };
+        let Membership::Present { flow: Running(pipeline), choice, .. } = &mut *membership else {
+            return TurnEnd::Interrupted;
+        };
         let turn = || {
             if let Some(readiness) = input {
                 pipeline.feed.socket().into_iter().for_each(|socket| socket.note(readiness));
@@ -214,8 +230,7 @@ impl ShardMember {
         };
         let end = catch_unwind(AssertUnwindSafe(turn));
         match end {
-            Ok(Ok(TurnEnd::Waiting(due))) if is_slow(choice, pipeline, now) => return Some(due),
-            Ok(Ok(TurnEnd::Submitted)) if is_slow(choice, pipeline, now) => return Some(now.after(MAX_RESULT_DELAY)),
+            Ok(Ok(end @ (TurnEnd::Waiting(_) | TurnEnd::Submitted))) if is_slow(choice, pipeline, now) => return end,
             Ok(Ok(TurnEnd::Busy)) => choice.leave(now),
             _ => (),
         }
@@ -223,7 +238,7 @@ impl ShardMember {
             *membership = Membership::Left(flow, choice, end.map(|end| end.err().map(Box::new)));
             task.wake();
         }
-        None
+        TurnEnd::Interrupted
     }
 }
 

@@ -86,5 +86,5 @@ fn a_slow_transaction_on_a_single_table_lowers_the_row_limit() {
     many_tables.done(2);
     assert_eq!(many_tables.machine.pace.max_rows, MAX_ROWS);
     assert!(many_tables.machine.table_allowance() > Duration::from_secs(5));
-    assert!(many_tables.machine.tables.is_empty());
+    assert!(many_tables.machine.flows.is_empty());
 }

@@ -48,12 +48,6 @@ pub(in crate::pipeline) struct Recovery {
     rereading: Option<Rereading>,
 }
 
-impl Recovery {
-    pub(super) fn has_commit(&self) -> bool {
-        self.first_commit.is_some()
-    }
-}
-
 /// What has become of the drops that [`Writer::note_unproven_drops`] finds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum UnprovenDrops {

@@ -272,12 +272,16 @@ impl Writer {
         self.writes.in_flight().is_some()
     }
 
-    /// True if the write in flight needs no polling, and only the flow's counters wait for its success.
-    pub(super) fn may_learn_result_later(&self, parts: &Parts) -> bool {
-        self.writes.in_flight().and_then(|writes| writes.in_flight.as_ref()).is_some_and(PendingWrite::is_queued)
-            && parts.grant.on_lease_loss != OnLeaseLoss::Stop
-            && self.recovery.as_ref().is_none_or(|recovery| recovery.has_commit())
-            && (self.backfill.is_none() && self.replay.is_none() && !self.is_limited())
+    /// True if the write in flight needs no polling, and neither a deadline nor the gap ledger waits for its success.
+    pub(super) fn may_learn_result_later(&mut self, parts: &Parts) -> bool {
+        let is_queued =
+            self.writes.in_flight().and_then(|it| it.in_flight.as_ref()).is_some_and(PendingWrite::is_queued);
+        let may_report = self.recovery.is_some()
+            || self.intake.activity.silence.is_some()
+            || self.intake.decoder.numbers().is_some()
+            || self.backfill.is_some()
+            || self.replay.is_some();
+        is_queued && !may_report && !self.is_limited() && parts.grant.on_lease_loss != OnLeaseLoss::Stop
     }
 
     /// True if every entry that the writer has received is committed.
@@ -483,9 +487,10 @@ impl Writer {
 
     /// Stops waiting for the write in flight if the flow is strict, and must therefore stop immediately, or if the node's
     /// session has expired. The next claim shows whether the abandoned batch was stored.
-    pub(super) fn abandon_write(&mut self, Parts { grant, world, .. }: &Parts) {
-        if grant.on_lease_loss == OnLeaseLoss::Stop || grant.validity.get() <= world.now() {
-            self.intake.has_discarded |= self.writes.change().in_flight.take().is_some();
+    pub(super) fn abandon_write(&mut self, Parts { grant, world, gauge, .. }: &Parts) {
+        if (grant.on_lease_loss == OnLeaseLoss::Stop || grant.validity.get() <= world.now()) && self.is_writing() {
+            (self.writes.change().in_flight, self.intake.has_discarded) = (None, true);
+            gauge.writing.start(self.since);
         }
     }
 }
