@@ -105,13 +105,14 @@ impl FeedSocket {
         });
     }
 
-    /// Returns the socket to the runtime that polls it next.
-    pub fn leave_poller(&mut self) {
+    /// Makes the next reads ask the kernel, whatever a watcher has noticed. The runtime that polls it then takes over.
+    pub fn unwatch(&mut self) {
         self.change(|current| match current {
             Watcher::Poller(mut stream, registry, _) => {
                 registry.deregister(&mut stream).map(|()| Watcher::None(stream))
             }
-            other => Ok(other),
+            Watcher::Runtime(stream) => stream.into_std().map(mio::net::TcpStream::from_std).map(Watcher::None),
+            Watcher::None(_) | Watcher::Failed(_) => Ok(current),
         });
     }
 
@@ -246,7 +247,7 @@ mod tests {
         while !socket.has_unreported_data() {
             tokio::task::yield_now().await;
         }
-        socket.leave_poller();
+        socket.unwatch();
         assert_eq!([read_now(&mut socket), read_now(&mut socket)], [Some(b"early".to_vec()), None]);
         upstream.write_all(b"!").await.unwrap();
         assert_eq!(socket.read_u8().await.unwrap(), b'!');

@@ -335,7 +335,8 @@ impl SocketSession {
             Some(CloseCode::Away) => self.call.was_lost(),
             Some(_) | None => self.call.was_closed(),
         }
-        let why = frame.map(|frame| format!(" ({} {})", u16::from(frame.code), frame.reason)).unwrap_or_default();
+        let why = frame.map(|frame| format!("{} {}", u16::from(frame.code), frame.reason));
+        let why = why.map(|why| format!(" ({})", why.trim_end())).unwrap_or_default();
         Reason::new(Code::SourceClosed, format!("{} closed the WebSocket{why}", self.place)).announced()
     }
 

@@ -314,7 +314,7 @@ pub(super) struct Running(pub(super) Box<Pipeline>);
 impl Drop for Running {
     fn drop(&mut self) {
         let Pipeline { parts, feed, writer, .. } = &mut *self.0;
-        feed.socket().into_iter().for_each(FeedSocket::leave_poller);
+        feed.socket().into_iter().for_each(FeedSocket::unwatch);
         feed.leave(writer, parts);
     }
 }

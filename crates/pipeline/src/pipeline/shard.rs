@@ -279,7 +279,7 @@ impl Candidate {
             Membership::Taken => unreachable!("only its own task takes a flow out of the shard"),
         };
         self.choice = choice;
-        flow.0.feed.socket().into_iter().for_each(FeedSocket::leave_poller);
+        flow.0.feed.socket().into_iter().for_each(FeedSocket::unwatch);
         // The feed is dropped during the panic, as if its own task had polled it.
         let exit = end.unwrap_or_else(|panic| resume_unwind(panic));
         // A write whose result has been waiting must not look late.

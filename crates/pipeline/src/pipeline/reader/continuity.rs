@@ -19,6 +19,7 @@ use tenure_flow_rules::{
     continuity::{Coverage, ReaderId},
     grant::{Grant, Validity},
 };
+use tenure_net::socket::FeedSocket;
 use tracing::warn;
 
 use super::{
@@ -145,6 +146,7 @@ impl Reader {
 
     /// Reads what has already arrived. The reader may be behind, and the next connection may have started later.
     pub(super) fn read_remaining(&mut self) {
+        self.connection.source.iter_mut().filter_map(|source| source.socket()).for_each(FeedSocket::unwatch);
         let (max_bytes, mut reads) = (self.bytes + MAX_FINAL_READ_BYTES, 0);
         let reading = poll_fn(|cx| {
             while self.connection.is_open() && self.bytes < max_bytes && reads < MAX_FINAL_READS {

@@ -104,7 +104,12 @@ impl LiveFeeds {
     /// Closes a flow's reader: at once if the flow has no pipeline, and otherwise when that pipeline stops.
     pub fn close_reader(&self, flow: &FlowId, is_only_reader: bool) {
         let open = self.flows.lock().remove(flow).inspect(|open| _ = open.closed.set(is_only_reader));
-        open.and_then(|open| open.parked?.take()).into_iter().for_each(|reader| reader.retire(is_only_reader));
+        let Some(mut reader) = open.and_then(|open| open.parked?.take()) else { return };
+        // If another node may have read the feed too, the rest could be doubled.
+        if is_only_reader {
+            reader.read_rest_and_close();
+        }
+        reader.retire(is_only_reader);
     }
 
     /// See [`Connectors::warm_up`](crate::connectors::Connectors::warm_up).
@@ -202,6 +207,9 @@ impl LiveFeed {
         {
             open.parked = Some(ParkedReader::new(reader, || ()));
             return;
+        }
+        if self.closed() == Some(true) && !has_panicked && !std::thread::panicking() {
+            reader.read_rest_and_close();
         }
         reader.retire(self.closed().unwrap_or(false));
     }

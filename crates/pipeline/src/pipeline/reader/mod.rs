@@ -293,7 +293,7 @@ impl Reader {
         has_read
     }
 
-    /// Like [`Reader::close`], but first reads the data that the shard has left in the socket.
+    /// Like [`Reader::close`], but first reads the data that waits in a live feed's socket.
     pub(super) fn read_rest_and_close(&mut self) {
         if self.may_read() && !sends_position(&self.spec) && may_delay_reads(&self.spec) {
             self.read_remaining();

@@ -285,6 +285,23 @@ async fn a_live_feed_stores_the_records_that_wait_in_its_socket_when_it_stops() 
     assert_eq!(query(&file, "SELECT printf('%d', count(*)) FROM trades"), [(50 * FLOWS).to_string()]);
 }
 
+// With one thread, the runtime cannot notice the record before the reader is closed.
+#[tokio::test]
+async fn a_reader_without_a_pipeline_keeps_the_records_that_wait_in_its_socket_when_it_is_closed() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("feeds.db");
+    let node = Node::new(&file);
+    let mut flow = node.start(&file, 0, true, false).await;
+    flow.send(&[trade(1, 1)]).await;
+    flow.wait_for(1).await;
+    flow.task.abort();
+    assert!((&mut flow.task).await.unwrap_err().is_cancelled());
+    tokio::task::yield_now().await;
+    flow.send(&[trade(2, 1)]).await;
+    node.stop(&flow);
+    assert_eq!(node.connectors.live_feeds().unwrap().backlogs().discard(&flow.grant.flow), 1);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_websocket_with_many_small_messages_is_not_limited_by_the_rounds() {
     const MESSAGES: u64 = 2_500;
