@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::steps::Failed;
 
-/// In a simulator, each range of this many seeds has its own kind of run.
-const SEEDS_PER_KIND: u64 = 1_000_000;
+/// In a simulator, no range of this many seeds has more than one kind of run.
+const SEEDS_PER_KIND: u64 = 100_000;
 
 /// Returns a seed that violates `invariant`. Tries the `recorded` seed, and then the first `max_seeds` seeds of the same
 /// kind of run. `run` returns the invariants that a seed violates.
@@ -43,6 +43,7 @@ mod tests {
     fn the_seed_that_last_caught_a_bug_is_tried_first() {
         assert_eq!(catching_seed("wanted", 2_000_013, 10, run).unwrap(), 2_000_013);
         assert_eq!(catching_seed("wanted", 2_000_014, 10, run).unwrap(), 2_000_003);
+        assert_eq!(catching_seed("wanted", 12_700_014, 10, run).unwrap(), 12_700_003);
     }
 
     #[test]
