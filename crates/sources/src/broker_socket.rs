@@ -25,7 +25,8 @@ use crate::{
     broker_data::InvalidBrokerData,
     bytes::poll_read,
     handshake::{Handshake, Request, perform},
-    tcp::{connection_failed, poll_send},
+    outbox::Outbox,
+    tcp::connection_failed,
     tunnel::WebSocketTunnel,
 };
 
@@ -46,8 +47,7 @@ pub(crate) struct BrokerSocket {
     pub(crate) peer: std::net::SocketAddr,
     /// The bytes that have been received but not decoded.
     pub(crate) input: BytesMut,
-    output: Vec<u8>,
-    needs_flush: bool,
+    output: Outbox,
     tunnel: Option<Box<WebSocketTunnel>>,
     close_timer: Option<Pin<Box<Sleep>>>,
 }
@@ -61,8 +61,7 @@ impl BrokerSocket {
             stream: Box::new(stream),
             address: address.to_owned(),
             input: BytesMut::new(),
-            output: Vec::new(),
-            needs_flush: false,
+            output: Outbox::default(),
             tunnel: None,
             close_timer: None,
         })
@@ -96,7 +95,7 @@ impl BrokerSocket {
             return Err(failed(format!("{} responded with a redirect; set `url` to the broker itself", self.address)));
         };
         let tunnel = self.tunnel.insert(Box::default());
-        tunnel.receive(&received, &mut self.input, &mut self.output).map_err(|why| self.invalid_frame(&why))
+        tunnel.receive(&received, &mut self.input, &mut self.output.bytes).map_err(|why| self.invalid_frame(&why))
     }
 
     fn invalid_frame(&self, why: &InvalidBrokerData) -> Reason {
@@ -107,25 +106,23 @@ impl BrokerSocket {
     pub(crate) fn send(&mut self, bytes: &[u8]) {
         match self.tunnel {
             Some(_) if bytes.is_empty() => (),
-            Some(_) => WebSocketTunnel::send(bytes, &mut self.output),
-            None => self.output.extend_from_slice(bytes),
+            Some(_) => WebSocketTunnel::send(bytes, &mut self.output.bytes),
+            None => self.output.bytes.extend_from_slice(bytes),
         }
-        self.needs_flush = true;
     }
 
     /// Sends as much as the connection accepts. The task is woken when it accepts more.
     pub(crate) fn flush(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
-        if self.needs_flush
-            && let Poll::Ready(sent) = poll_send(&mut self.stream, cx, &mut self.output)
+        if !self.output.is_empty()
+            && let Poll::Ready(sent) = self.output.poll_send(&mut self.stream, cx)
         {
-            self.needs_flush = false;
             // A TLS alert that is waiting to be read explains the failure better than a broken pipe does.
             sent.map_err(|error| match poll_read(&mut self.stream, cx, |_| ()) {
                 Poll::Ready(Err(cause)) => connection_failed(&self.address, &cause),
                 _ => connection_failed(&self.address, &error),
             })?;
         }
-        if self.output.len() > MAX_UNSENT_BYTES {
+        if self.output.bytes.len() > MAX_UNSENT_BYTES {
             return Err(failed(format!("{} has stopped reading from the connection", self.address)));
         }
         Ok(())
@@ -140,8 +137,7 @@ impl BrokerSocket {
         let read = match &mut self.tunnel {
             Some(tunnel) if tunnel.has_closed() => Poll::Ready(Ok(Ok(0))),
             Some(tunnel) => poll_read(&mut self.stream, cx, |bytes| {
-                self.needs_flush = true;
-                tunnel.receive(bytes, &mut self.input, &mut self.output).map(|()| bytes.len())
+                tunnel.receive(bytes, &mut self.input, &mut self.output.bytes).map(|()| bytes.len())
             }),
             None => poll_read(&mut self.stream, cx, |bytes| {
                 self.input.extend_from_slice(bytes);
@@ -169,7 +165,7 @@ impl BrokerSocket {
         if timer.as_mut().poll(cx).is_ready() || self.flush(cx).is_err() {
             return Poll::Ready(());
         }
-        if shuts_down && !self.needs_flush && ready!(Pin::new(&mut self.stream).poll_shutdown(cx)).is_err() {
+        if shuts_down && self.output.is_empty() && ready!(Pin::new(&mut self.stream).poll_shutdown(cx)).is_err() {
             return Poll::Ready(());
         }
         while let Ok(1..) = ready!(poll_read(&mut self.stream, cx, <[u8]>::len)) {}

@@ -22,8 +22,8 @@ use crate::{
     bytes::poll_read,
     conversation::{Greeting, Script, begin},
     duplex::{DuplexSource, Outgoing},
+    outbox::Outbox,
     spawner,
-    tcp::poll_send,
 };
 
 /// The environment variables that a command inherits. All others are removed, because a node's environment holds the
@@ -146,7 +146,7 @@ impl Source for Feed {
 impl DuplexSource for Feed {
     fn send(&mut self, outgoing: Outgoing) {
         if let (Feed::Running(running), Outgoing::Text(text)) = (self, outgoing) {
-            running.out.extend_from_slice(text.as_bytes());
+            running.out.bytes.extend_from_slice(text.as_bytes());
         }
     }
 
@@ -182,7 +182,7 @@ struct Running {
     stderr: Option<ChildStderr>,
     stderr_tail: Vec<u8>,
     /// Bytes queued for the command's standard input.
-    out: Vec<u8>,
+    out: Outbox,
     /// The secrets passed to the command, which are redacted from its error output.
     secrets: SourceSecrets,
 }
@@ -191,7 +191,7 @@ impl Running {
     fn new(mut child: Child, name: Box<str>, secrets: SourceSecrets) -> Running {
         let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        Running { name, group, child, stdin, stdout, stderr, stderr_tail: Vec::new(), out: Vec::new(), secrets }
+        Running { name, group, child, stdin, stdout, stderr, stderr_tail: Vec::new(), out: Outbox::default(), secrets }
     }
 
     /// Returns true after passing a chunk to `take`, and false at the end of the output.
@@ -210,9 +210,9 @@ impl Running {
     /// input. The error is ignored, because the command's output or exit status is more informative.
     fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let (Some(stdin), false) = (&mut self.stdin, self.out.is_empty())
-            && ready!(poll_send(stdin, cx, &mut self.out)).is_err()
+            && ready!(self.out.poll_send(stdin, cx)).is_err()
         {
-            (self.stdin, self.out) = (None, Vec::new());
+            (self.stdin, self.out) = (None, Outbox::default());
         }
         Poll::Ready(())
     }

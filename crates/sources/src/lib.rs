@@ -27,6 +27,7 @@ pub mod mqtt;
 #[cfg(feature = "nats")]
 pub mod nats;
 pub mod opener;
+mod outbox;
 pub mod paging;
 mod placeholders;
 mod reach;

@@ -2,7 +2,6 @@
 
 use std::{
     io,
-    pin::Pin,
     task::{Context, Poll, ready},
 };
 
@@ -16,12 +15,12 @@ use tenure_net::{
     tls::{FeedStream, Files, Trust},
     upstreams::ConnectionAttempt,
 };
-use tokio::io::AsyncWrite;
 
 use crate::{
     bytes::poll_read,
     conversation::{Greeting, Script, begin},
     duplex::{DuplexSource, Outgoing},
+    outbox::Outbox,
     read_to_end::ReadToEnd,
 };
 
@@ -42,13 +41,7 @@ pub(crate) async fn open(
     let stream = FeedSocket::from(route.open_socket(&tcp.address, tcp.tls).await?.0);
     if !tcp.tls {
         return Ok(begin(
-            Connection {
-                stream: ReadToEnd::new(stream),
-                call,
-                close: End::Closed,
-                out: Vec::new(),
-                is_flushing: false,
-            },
+            Connection { stream: ReadToEnd::new(stream), call, close: End::Closed, out: Outbox::default() },
             script,
         ));
     }
@@ -56,13 +49,7 @@ pub(crate) async fn open(
     Box::pin(async move {
         let stream = trust.encrypt(route.files, &tcp.address, stream, || call.was_closed()).await?;
         Ok(begin(
-            Connection {
-                stream: ReadToEnd::new(stream),
-                call,
-                close: End::Record,
-                out: Vec::new(),
-                is_flushing: false,
-            },
+            Connection { stream: ReadToEnd::new(stream), call, close: End::Record, out: Outbox::default() },
             script,
         ))
     })
@@ -75,15 +62,12 @@ struct Connection<S> {
     /// How to treat the end of the stream. With TLS, the end always counts as a clean close, because the read fails if
     /// the peer disconnects without sending `close_notify`.
     close: End,
-    /// Bytes queued for sending.
-    out: Vec<u8>,
-    /// Whether the stream may still have bytes in a buffer of its own, as TLS does.
-    is_flushing: bool,
+    out: Outbox,
 }
 
 impl<S: FeedStream> Source for Connection<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        if (!self.out.is_empty() || self.is_flushing)
+        if !self.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(reason));
@@ -118,32 +102,13 @@ impl<S: FeedStream> Source for Connection<S> {
 impl<S: FeedStream> DuplexSource for Connection<S> {
     fn send(&mut self, outgoing: Outgoing) {
         if let Outgoing::Text(text) = outgoing {
-            self.out.extend_from_slice(text.as_bytes());
+            self.out.bytes.extend_from_slice(text.as_bytes());
         }
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
-        let sent = poll_send(&mut self.stream, cx, &mut self.out);
-        self.is_flushing = sent.is_pending();
-        sent.map_err(|error| connection_failed(self.call.address(), &error))
+        self.out.poll_send(&mut self.stream, cx).map_err(|error| connection_failed(self.call.address(), &error))
     }
-}
-
-/// Sends the contents of `out`, then frees its memory. Most flows send only one `hello` message and never need the
-/// buffer again.
-pub(crate) fn poll_send<S: AsyncWrite + Unpin>(
-    stream: &mut S,
-    cx: &mut Context<'_>,
-    out: &mut Vec<u8>,
-) -> Poll<io::Result<()>> {
-    while !out.is_empty() {
-        match ready!(Pin::new(&mut *stream).poll_write(cx, out))? {
-            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            sent => drop(out.drain(..sent)),
-        }
-    }
-    *out = Vec::new();
-    Pin::new(stream).poll_flush(cx)
 }
 
 pub(crate) fn connection_failed(address: &str, error: &io::Error) -> Reason {

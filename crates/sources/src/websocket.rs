@@ -40,17 +40,17 @@ use crate::{
     conversation::{Greeting, Script, begin},
     duplex::{DuplexSource, Outgoing},
     handshake::{Handshake, Request, perform},
+    outbox::Outbox,
     placeholders::PlaceholderValues,
     read_to_end::ReadToEnd,
     request::{address, headers, is_secure, place, uri},
-    tcp::poll_send,
     websocket_frames::{FramePart, FrameReader, PartialMessage, write},
 };
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
 const RESTART_DELAY: Duration = Duration::from_secs(5);
-/// How far a read may go beyond the current frame. A connection keeps these bytes while its flow waits for the sink, and
-/// they do not count towards the node's memory limit.
+/// How far a read may go beyond the current frame. A connection keeps these bytes while its flow waits for the sink,
+/// and they do not count towards the node's memory limit.
 const MAX_READ_AHEAD_BYTES: usize = 4 * 1024;
 
 /// The address and request parameters of a WebSocket, with all placeholders filled in.
@@ -199,22 +199,20 @@ fn greet<S: FeedStream + 'static>(
     let session = SocketSession {
         frames: FrameReader::default(),
         message: PartialMessage::new(target.max_message),
-        out: Vec::new(),
+        out: Outbox::default(),
         has_sent_close: false,
         place: Arc::clone(&target.place),
         call,
         is_finite: target.is_finite,
     };
     let unread = Bytes::copy_from_slice(&received);
-    begin(Socket { stream: ReadToEnd::new(stream), unread, is_flushing: false, session }, script)
+    begin(Socket { stream: ReadToEnd::new(stream), unread, session }, script)
 }
 
 struct Socket<S> {
     stream: S,
     /// The rest of the latest read. Each poll delivers one message, which bounds what decompression can make of it.
     unread: Bytes,
-    /// Whether the stream may still have frames in a buffer of its own, as TLS does.
-    is_flushing: bool,
     session: SocketSession,
 }
 
@@ -222,7 +220,7 @@ struct SocketSession {
     frames: FrameReader,
     message: PartialMessage,
     /// The frames that are queued for sending.
-    out: Vec<u8>,
+    out: Outbox,
     has_sent_close: bool,
     place: Arc<str>,
     call: ConnectionAttempt,
@@ -231,7 +229,7 @@ struct SocketSession {
 
 impl<S: FeedStream> Source for Socket<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        if (!self.session.out.is_empty() || self.is_flushing)
+        if !self.session.out.is_empty()
             && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(reason));
@@ -245,7 +243,7 @@ impl<S: FeedStream> Source for Socket<S> {
             session.receive(unread, take).map(|rest| unread.slice_ref(rest))
         };
         if session.has_sent_close {
-            let _gone = poll_send(stream, cx, &mut session.out);
+            let _gone = session.out.poll_send(stream, cx);
         }
         Poll::Ready(rest.map(|rest| *unread = rest))
     }
@@ -253,7 +251,7 @@ impl<S: FeedStream> Source for Socket<S> {
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Without a close frame, the server would see a broken connection. Do not wait for its reply.
         self.session.close(None);
-        let _sent = poll_send(&mut self.stream, cx, &mut self.session.out);
+        let _sent = self.session.out.poll_send(&mut self.stream, cx);
         Poll::Ready(())
     }
 
@@ -275,8 +273,7 @@ impl<S: FeedStream> DuplexSource for Socket<S> {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
-        let sent = poll_send(&mut self.stream, cx, &mut self.session.out);
-        self.is_flushing = sent.is_pending();
+        let sent = self.session.out.poll_send(&mut self.stream, cx);
         sent.map_err(|error| self.session.connection_failed(&error.into()))
     }
 
@@ -292,7 +289,7 @@ impl SocketSession {
             return Err(self.connection_failed(&ProtocolError::ResetWithoutClosingHandshake.into()));
         }
         loop {
-            match self.frames.next(&mut input, &mut self.out).map_err(|error| self.connection_failed(&error))? {
+            match self.frames.next(&mut input, &mut self.out.bytes).map_err(|error| self.connection_failed(&error))? {
                 Some(FramePart::Data(piece, false)) => self.message.add(piece, self.frames.remaining(), false, |_| ()),
                 Some(FramePart::Data(piece, true)) => {
                     self.call.received_data();
@@ -314,7 +311,7 @@ impl SocketSession {
 
     fn send(&mut self, frame: Frame) {
         if !self.has_sent_close {
-            write(frame, &mut self.out);
+            write(frame, &mut self.out.bytes);
         }
     }
 

@@ -55,7 +55,8 @@ impl FrameReader {
         self.remaining.unwrap_or(0)
     }
 
-    /// Takes the next part from `input`, and adds the responses to pings to `output`. Returns `None` once `input` is empty.
+    /// Takes the next part from `input`, and adds the responses to pings to `output`. Returns `None` once `input` is
+    /// empty.
     pub(crate) fn next<'a>(
         &mut self,
         input: &mut &'a [u8],
@@ -158,7 +159,8 @@ mod tests {
                 for (at, (length, ping)) in fragments.iter().enumerate() {
                     let kind = OpCode::Data(if at == 0 { Data::Text } else { Data::Continue });
                     Frame::ping(vec![7; *ping]).format(&mut wire).unwrap();
-                    Frame::message(vec![0xf0 + number as u8; *length], kind, at + 1 == fragments.len()).format(&mut wire).unwrap();
+                    let payload = vec![0xf0 + number as u8; *length];
+                    Frame::message(payload, kind, at + 1 == fragments.len()).format(&mut wire).unwrap();
                     pong_bytes += 6 + ping;
                 }
                 let length: usize = fragments.iter().map(|(length, _)| length).sum();
