@@ -1,7 +1,8 @@
 //! Passes the reader of a streaming feed from each of its flow's pipelines to the next.
 //!
-//! A pipeline polls the reader together with its writer. When the pipeline ends, it parks the reader, which keeps reading
-//! until the next pipeline starts or the node closes it. No pipeline can reach a warm reader until the node adopts it.
+//! A pipeline polls the reader together with its writer. When the pipeline ends, it parks the reader, which keeps
+//! reading until the next pipeline starts or the node closes it. No pipeline can reach a warm reader until the node
+//! adopts it.
 
 use std::{
     collections::BTreeMap,
@@ -104,11 +105,7 @@ impl LiveFeeds {
     /// Closes a flow's reader: at once if the flow has no pipeline, and otherwise when that pipeline stops.
     pub fn close_reader(&self, flow: &FlowId, is_only_reader: bool) {
         let open = self.flows.lock().remove(flow).inspect(|open| _ = open.closed.set(is_only_reader));
-        let Some(mut reader) = open.and_then(|open| open.parked?.take()) else { return };
-        // If another node may have read the feed too, the rest could be doubled.
-        if is_only_reader {
-            reader.read_rest_and_close();
-        }
+        let Some(reader) = open.and_then(|open| open.parked?.take()) else { return };
         reader.retire(is_only_reader);
     }
 
@@ -208,8 +205,8 @@ impl LiveFeed {
             open.parked = Some(ParkedReader::new(reader, || ()));
             return;
         }
-        if self.closed() == Some(true) && !has_panicked && !std::thread::panicking() {
-            reader.read_rest_and_close();
+        if has_panicked || std::thread::panicking() {
+            reader.close();
         }
         reader.retire(self.closed().unwrap_or(false));
     }

@@ -314,7 +314,12 @@ impl Reader {
 
     /// Closes a reader that no pipeline will get. `is_only_reader` is true if the feed has certainly had no other.
     fn retire(mut self: Box<Self>, is_only_reader: bool) {
-        self.close();
+        // If another node may have read the feed too, the rest could be doubled.
+        if is_only_reader {
+            self.read_rest_and_close()
+        } else {
+            self.close()
+        }
         self.appender.iter().for_each(|appender| appender.close(is_only_reader));
     }
 
