@@ -73,7 +73,8 @@ pub struct SubmittedRound {
 }
 
 impl SubmittedRound {
-    /// True if no [queued](PendingWrite::is_queued) write of the round is still in flight, has failed or had a rejected record.
+    /// True if no [queued](PendingWrite::is_queued) write of the round is still in flight, has failed or had a rejected
+    /// record.
     pub fn is_committed(&self) -> bool {
         self.batches.iter().all(|batch| batch.is_committed())
     }

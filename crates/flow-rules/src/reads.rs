@@ -15,8 +15,8 @@ use tenure_document::{
 pub const ROUND_INTERVAL: Duration = Duration::from_millis(150);
 /// The longest time for which the shard works in one round. The flows that it has not reached by then leave it.
 pub const MAX_ROUND_DURATION: Duration = Duration::from_millis(75);
-/// How long a flow in the shard may remain unaware that its batch is committed. A slow feed's next record usually arrives
-/// by then, so that its state is loaded into the processor's caches once for each record instead of twice.
+/// How long a flow in the shard may remain unaware that its batch is committed. A slow feed's next record usually
+/// arrives by then, so that its state is loaded into the processor's caches once for each record instead of twice.
 pub const MAX_RESULT_DELAY: Duration = Duration::from_secs(2);
 /// The number of steps that a flow may take in one round. A flow that still has work then leaves, because it would
 /// otherwise fall behind a feed of many small messages.

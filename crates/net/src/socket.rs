@@ -105,7 +105,8 @@ impl FeedSocket {
         });
     }
 
-    /// Makes the next reads ask the kernel, whatever a watcher has noticed. The runtime that polls it then takes over.
+    /// Stops watching the socket, so that reads ask the kernel until it has no data. The reading task's runtime then
+    /// watches it.
     pub fn unwatch(&mut self) {
         self.change(|current| match current {
             Watcher::Poller(mut stream, registry, _) => {

@@ -66,8 +66,8 @@ impl<P> SharedBatch<P> {
         Some(&self.parts.get()?[index])
     }
 
-    /// True if every flow has taken its result, or will find its part committed with nothing to report. Storing a rejected
-    /// record can delete older ones, which is a loss.
+    /// True if every flow has taken its result, or will find its part committed with nothing to report. Storing a
+    /// rejected record can delete older ones, which is a loss.
     pub(crate) fn has_only_commits(&self) -> bool {
         let is_settled = |it: &PartReply| {
             matches!(it, PartReply::Taken | PartReply::Ready(Written::Committed { rejected: 0, .. }, _))

@@ -171,8 +171,8 @@ async fn read_secrets(parts: &Parts) -> Result<Option<SourceSecrets>, Exit> {
     parts.unless_stopped(parts.opener.secrets(&parts.spec)).await.map(Result::ok)
 }
 
-/// Discards whatever the previous run has left that no longer matches the flow or its sink. Returns the source's next HTTP
-/// request, and its earliest time. The rest remains until a writer exists, because the source may fail to open.
+/// Discards whatever the previous run has left that no longer matches the flow or its sink. Returns the source's next
+/// HTTP request, and its earliest time. The rest remains until a writer exists, because the source may fail to open.
 fn review_previous_run(Parts { spec, grant, memory, .. }: &Parts, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
     let mut all = memory.previous_runs();
     let mut run = all.remove(&spec.id).filter(|run| run.origin == grant.origin && run.spec.same_pipeline(spec))?;

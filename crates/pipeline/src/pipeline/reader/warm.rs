@@ -138,7 +138,8 @@ impl WarmReaders {
         self.table.lock().map_windows(|window| window.expire(now, wall_clock)).for_each(drop);
     }
 
-    /// Shortens the largest windows if the memory is full. Uncommitted records go only once no window has committed ones.
+    /// Shortens the largest windows if the memory is full. Uncommitted records go only once no window has committed
+    /// ones.
     fn evict(&self, world: &dyn World) {
         // Another task may have made room while this one has waited for the lock.
         let table = self.memory.is_exhausted().then(|| self.table.lock());
