@@ -18,7 +18,9 @@
 //!
 //! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `fast` (one feed
 //!   that sends bursts of 2,000 records), `slow` (1,000 feeds of one record per second), and `fast_live` and
-//!   `slow_live` (the same, but the flows cannot resume).
+//!   `slow_live` (the same, but the flows cannot resume). Valgrind is too slow for 1,000 flows in the shard, so most of
+//!   them run in their own tasks. The shape `shard` has few enough slow feeds to stay in the shard.
+//! - `TENURE_BENCH_FEEDS`: the number of feeds in the shape `shard`, a multiple of 20. The default is 300.
 //! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.5.0`.
 //! - `TENURE_BENCH_ROUNDS`: the default is 1.
 //! - `TENURE_BENCH_ROWS`: the difference in records for the fast feed. The default is 300,000.
@@ -46,12 +48,14 @@ use crate::{
     },
 };
 
-const SHAPES: [&str; 4] = ["fast", "fast_live", "slow", "slow_live"];
+const SHAPES: [&str; 5] = ["fast", "fast_live", "slow", "slow_live", "shard"];
+const SHARD_FEEDS: usize = 300;
 /// The instructions and allocations of [`PACKED`] in each of the shapes. Lower them when the node gets cheaper.
 ///
 /// Slow live feeds have no figure. Valgrind delays their writes until some records go through the spool, so their
 /// allocations differ by a third between runs.
-const RECORDED: [Option<[f64; 2]>; 4] = [Some([4_872.0, 0.19]), Some([5_386.0, 0.21]), Some([30_630.0, 5.5]), None];
+const RECORDED: [Option<[f64; 2]>; 5] =
+    [Some([4_872.0, 0.19]), Some([5_386.0, 0.21]), Some([30_630.0, 5.5]), None, None];
 const UNITS: [&str; 2] = ["instructions", "allocations"];
 const MAX_GROWTH: f64 = 1.1;
 /// The counts of allocations that do not depend on the records differ by this much for each record.
@@ -97,12 +101,14 @@ impl Shape {
                 further_steps: harness::positive("TENURE_BENCH_ROWS", 300_000).div_ceil(2_000) as u64,
             }
         } else {
+            let feeds = if name == "shard" { harness::positive("TENURE_BENCH_FEEDS", SHARD_FEEDS) } else { 1_000 };
+            assert!(feeds.is_multiple_of(20), "TENURE_BENCH_FEEDS must be a multiple of 20");
             // Twenty steps take one second, and send one record on each feed.
             Shape {
-                recorded,
-                figure: format!("1,000 slow feeds, {kind}"),
-                plan: plan(1_000),
-                step_records: 50,
+                recorded: recorded.filter(|_| name != "shard" || feeds == SHARD_FEEDS),
+                figure: format!("{feeds} slow feeds, {kind}"),
+                plan: plan(feeds),
+                step_records: feeds as u64 / 20,
                 step_interval: Duration::from_millis(50),
                 few_steps: 3 * 20,
                 further_steps: harness::period(20).as_secs() * 20,
