@@ -5,7 +5,6 @@ use tenure_config::{HealthProbe, ServiceCheck};
 use tenure_identity::{http, http::root_cause};
 use tenure_system::error::StartError;
 use tokio::{
-    net::TcpStream,
     sync::watch,
     time::{sleep, timeout},
 };
@@ -51,9 +50,10 @@ async fn run(check: ServiceCheck, http: Client, is_healthy: watch::Sender<bool>)
 
 async fn probe(check: &ServiceCheck, http: &Client) -> Result<(), String> {
     match &check.probe {
-        HealthProbe::Connect(address) => {
-            TcpStream::connect(address).await.map(drop).map_err(|error| format!("cannot connect to {address}: {error}"))
-        }
+        HealthProbe::Connect(address) => tenure_system::tcp::connect(address)
+            .await
+            .map(drop)
+            .map_err(|error| format!("cannot connect to {address}: {error}")),
         HealthProbe::Get(url) => {
             // The rest of the URL may contain credentials.
             let shown = format!("{}{}", url.origin().ascii_serialization(), url.path());

@@ -20,7 +20,6 @@ use tenure_node::{
 use tenure_store_embedded::{AppInbox, Incoming};
 use tokio::{
     io::AsyncReadExt,
-    net::TcpStream,
     sync::mpsc,
     time::{sleep, timeout},
 };
@@ -164,7 +163,7 @@ fn is_loopback(address: &str) -> bool {
 /// Opens a TCP connection to find out whether a process is listening at the address.
 async fn dial(address: &str) -> Dialed {
     for _ in 0..MAX_DIAL_ATTEMPTS {
-        match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+        match timeout(DIAL_TIMEOUT, tenure_system::tcp::connect(address)).await {
             Ok(Ok(mut stream)) => {
                 if timeout(EXIT_DETECTION_WINDOW, stream.read_u8()).await.is_err() {
                     return Dialed::Accepted;

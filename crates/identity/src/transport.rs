@@ -26,7 +26,7 @@ pub struct TlsTransport(pub Arc<Identity>);
 
 impl TlsTransport {
     async fn call(&self, addr: &str) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect(addr).await?;
+        let stream = tenure_system::tcp::connect(addr).await?;
         stream.set_nodelay(true)?;
         let name = ServerName::try_from(PEER_NAME).map_err(io::Error::other)?;
         let handshake = async {

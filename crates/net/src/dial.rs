@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use rustix::net::sockopt;
 use tenure_document::flow::{Reason, reason::Code};
-use tenure_system::descriptors;
+use tenure_system::{descriptors, tcp};
 use tokio::net::TcpStream;
 
 use crate::{attempts::first_success, reach::Reach};
@@ -57,7 +57,7 @@ enum DialError {
 async fn any_of(addresses: Vec<SocketAddr>) -> Result<TcpStream, Vec<DialError>> {
     let attempts = addresses.into_iter().map(|address| async move {
         descriptors::room().map_err(DialError::NoDescriptors)?;
-        TcpStream::connect(address).await.map_err(DialError::Failed)
+        tcp::connect(address).await.map_err(DialError::Failed)
     });
     first_success(attempts, CONNECTION_ATTEMPT_DELAY).await
 }

@@ -14,4 +14,5 @@ pub mod secret;
 pub mod signals;
 pub mod socket_owner;
 pub mod stderr;
+pub mod tcp;
 pub mod tls;

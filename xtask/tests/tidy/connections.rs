@@ -7,8 +7,16 @@ const CONNECTORS: [&str; 4] = ["crates/sources/src/", "crates/sinks/src/", "crat
 #[test]
 fn connectors_open_sockets_only_through_dial() {
     let advice = "connect with `tenure_net::dial` or a `Route`; give a driver only the result of `Reach::addresses`";
-    let words =
-        ["Stream::connect", "TcpSocket", "UdpSocket", "reqwest", "Conn::new", "Client::with_", "Client::builder"];
+    let words = [
+        "Stream::connect",
+        "tcp::connect(",
+        "TcpSocket",
+        "UdpSocket",
+        "reqwest",
+        "Conn::new",
+        "Client::with_",
+        "Client::builder",
+    ];
     // Each of these files checks its addresses first. The endpoint of an `s3` sink cannot come from a row.
     let checked = [
         "crates/net/src/dial.rs",

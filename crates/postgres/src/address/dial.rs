@@ -267,7 +267,7 @@ impl Login {
         let mut messages: Vec<String> = Vec::new();
         let mut is_full = false;
         for ssl_mode in self.ssl_modes {
-            let stream = TcpStream::connect(address).await.map_err(HostError::new)?;
+            let stream = tenure_system::tcp::connect(address).await.map_err(HostError::new)?;
             accepted.store(true, Ordering::Relaxed);
             configure_socket(&stream).map_err(HostError::new)?;
             match self.over(stream, target, *ssl_mode).await {
