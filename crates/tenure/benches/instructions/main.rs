@@ -19,7 +19,7 @@
 //! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `fast` (one feed
 //!   that sends bursts of 2,000 records), `slow` (1,000 feeds of one record per second), and `fast_live` and
 //!   `slow_live` (the same, but the flows cannot resume). Valgrind is too slow for 1,000 flows in the shard, so most of
-//!   them run in their own tasks. The shape `shard` has few enough slow feeds to stay in the shard.
+//!   them run in their own tasks. The shape `shard` has fewer slow feeds, to shorten the shard's rounds.
 //! - `TENURE_BENCH_FEEDS`: the number of feeds in the shape `shard`, a multiple of 20. The default is 300.
 //! - `TENURE_BENCH_CONTESTANTS`: the default is `current,packed,0.5.0`.
 //! - `TENURE_BENCH_ROUNDS`: the default is 1.
