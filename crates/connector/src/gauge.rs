@@ -18,7 +18,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     broker::LOSS_WARNING_PERIOD,
-    gap::{Gap, GapKind, SinkClock},
+    gap::{ConnectionEnd, Gap, GapKind, SinkClock},
     symptom::Symptom,
     vitals::DataFindings,
 };
@@ -42,8 +42,8 @@ pub struct Gauge {
     /// When the last record arrived, in milliseconds on the node's clock, or 0 before the first record. Filtered
     /// records do not count.
     pub last_record: AtomicU64,
-    /// See [`Gauge::take_last_data`]. It is 0 if there is no such time.
-    last_data: AtomicU64,
+    /// When the connection has ended, until the gap ledger or the node has taken that.
+    pub connection_end: Mutex<Option<ConnectionEnd>>,
     /// How long the current batch has been waiting for the sink to commit it.
     pub writing: ConditionTimer,
     /// How long the feed has been throttled because the sink is slow.
@@ -240,17 +240,6 @@ impl Gauge {
     /// Returns the time since which the feed has been silent, or 0 if it has not been read yet.
     pub fn silent_since(&self) -> Moment {
         Moment(self.last_record.load(Ordering::Relaxed)).max(self.read(Excerpt::Reader, |it| it.reader_arrived))
-    }
-
-    /// If the connection has failed without notice, returns when it last delivered data, and forgets that time.
-    pub fn take_last_data(&self) -> Option<Moment> {
-        Some(Moment(self.last_data.swap(0, Ordering::Relaxed))).filter(|at| at.0 > 0)
-    }
-
-    /// Notes when the source last delivered data.
-    #[inline]
-    pub fn set_last_data(&self, at: Moment) {
-        self.last_data.store(at.0, Ordering::Relaxed);
     }
 
     /// Counts data that the `bytes` codec has read. It has no records, so any data counts as activity of the feed.

@@ -10,6 +10,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     continuity::{Compared, ReaderEvent, ReaderId},
+    gap::ConnectionEnd,
     shutdown::ShutdownDeadline,
     supervisor::Exit,
 };
@@ -58,9 +59,9 @@ pub enum Input {
     Running(FlowId, Token),
     /// A pipeline that is about to exit has [made progress on its feed](tenure_flow_rules::supervisor::made_progress).
     Progressed(FlowId, Token),
-    /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event. If
-    /// the pipeline's connection has failed without notice, the last field is the time of its last data.
-    Exited(FlowId, Token, Exit, Option<Moment>),
+    /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event. The last
+    /// field says when the pipeline's connection has ended, unless the pipeline has closed it.
+    Exited(FlowId, Token, Exit, Option<ConnectionEnd>),
     /// The running pipeline has raised the fence in each of the flow's former sinks to the pipeline's token.
     FormerSinksFenced(FlowId, Token),
     /// The result of [`Effect::CloseFence`](super::Effect::CloseFence).

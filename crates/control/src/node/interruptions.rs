@@ -5,7 +5,7 @@ use tenure_document::{
     moment::Moment,
 };
 use tenure_flow_rules::{
-    gap::{GapKind, Interruption, SinkTime, SourceFacts, reasons},
+    gap::{ConnectionEnd, GapKind, Interruption, SinkTime, SourceFacts, reasons},
     supervisor::Exit,
 };
 
@@ -84,10 +84,10 @@ impl InterruptionTracker {
         self.0 = Reading::Interrupted(Box::new(next));
     }
 
-    /// Notes [`Interruption::last_data`] for the pipeline that has just exited.
-    pub(super) fn backdate(&mut self, last_data: Option<Moment>) {
+    /// Notes when the connection of the pipeline that has just exited had ended.
+    pub(super) fn backdate(&mut self, end: Option<ConnectionEnd>) {
         if let Reading::Stopping(interruption) | Reading::Interrupted(interruption) = &mut self.0 {
-            interruption.last_data = interruption.last_data.or(last_data);
+            interruption.backdate(end);
         }
     }
 
@@ -245,10 +245,25 @@ mod tests {
         let (mut tracker, order) = (InterruptionTracker(Reading::Open), order(Why::New));
         for (now, last_data) in [(31_000, Some(Moment(1_000))), (42_000, None)] {
             tracker.exited(Moment(now), &failed(Code::SourceClosed), &order, Some(&order));
-            tracker.backdate(last_data);
+            tracker.backdate(last_data.map(ConnectionEnd::Silent));
         }
         assert_eq!(tracker.before_start(&order)[0].last_data, Some(Moment(1_000)));
         assert_eq!(tracker.unread_since(Moment(43_000), 50_000, &order), None);
+    }
+
+    #[test]
+    fn a_gap_starts_when_the_upstream_has_closed_the_connection_even_if_the_sink_has_delayed_the_exit() {
+        let (mut tracker, order) = (InterruptionTracker(Reading::Open), order(Why::New));
+        tracker.exited(Moment(3_000), &failed(Code::SourceClosed), &order, Some(&order));
+        tracker.backdate(Some(ConnectionEnd::Announced(Moment(1_000))));
+        assert_eq!(summary(tracker.before_start(&order)), [("source_closed", Some(1_000))]);
+        assert_eq!(tracker.unread_since(Moment(4_000), 50_000, &order), Some(47_000));
+
+        let mut tracker = InterruptionTracker(Reading::Open);
+        tracker.exited(Moment(3_000), &failed(Code::SinkUnreachable), &order, Some(&order));
+        tracker.backdate(Some(ConnectionEnd::Announced(Moment(1_000))));
+        let [interruption] = &tracker.before_start(&order)[..] else { panic!("one interruption") };
+        assert_eq!((interruption.since, interruption.last_data), (None, Some(Moment(1_000))));
     }
 
     #[test]

@@ -163,7 +163,7 @@ impl NodeMachine {
             Input::InboxAt(at) => self.inbox_reached(at),
             Input::Running(flow, token) => self.running(now, flow, token),
             Input::Progressed(flow, token) => self.progressed(&flow, token),
-            Input::Exited(flow, token, exit, last_data) => self.exited(now, flow, token, exit, last_data),
+            Input::Exited(flow, token, exit, end) => self.exited(now, flow, token, exit, end),
             Input::FormerSinksFenced(flow, token) => self.former_sinks_fenced(flow, token),
             Input::FenceClosed(flow, token, closed) => self.fence_closed(now, flow, token, closed),
             Input::Committed(flow, revision, result) => self.committed(now, flow, revision, result),

@@ -10,6 +10,7 @@ use tenure_document::{
 };
 use tenure_flow_rules::{
     backlog::MAX_WRITER_BACKOFF,
+    gap::ConnectionEnd,
     supervisor::{
         Circumstances, Exit, MAX_BACKOFF, Next, SUCCESSOR_TIMEOUT, after, backoff_span, fenced, regressed,
         urgent_backoff, was_healthy,
@@ -74,7 +75,7 @@ impl NodeMachine {
         }
     }
 
-    pub(super) fn exited(&mut self, now: Moment, flow: FlowId, token: Token, exit: Exit, last_data: Option<Moment>) {
+    pub(super) fn exited(&mut self, now: Moment, flow: FlowId, token: Token, exit: Exit, end: Option<ConnectionEnd>) {
         let (live, may_have_successor) = (self.standing == Standing::Live, self.may_have_a_successor(&flow, token));
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Some(ended) = local.end(token) else { return }; // A stale event from an earlier pipeline.
@@ -87,7 +88,7 @@ impl NodeMachine {
             &ended.order,
             self.inbox.order(&flow).map(|(order, _)| &**order),
         );
-        local.interruptions.backdate(last_data);
+        local.interruptions.backdate(end);
         if ended.open_since.is_some_and(|since| was_healthy(&ended.order.flow.document, now.since(since))) {
             local.failures = 0;
         }

@@ -180,7 +180,7 @@ pub struct Interruption {
     /// If the interruption began on another node, the time on that node's wall clock. `since` is then the time at which
     /// the flow arrived here. The ledger ignores a time that is long before the last commit, or after the arrival.
     pub unread_since: Option<SinkTime>,
-    /// When the last data arrived, if the connection has failed without notice. The gap starts no later than that.
+    /// When the last data arrived, if `since` is too late or unknown. The gap starts no later than that.
     pub last_data: Option<Moment>,
     /// Whether the flow has not opened its source since it was created.
     pub is_before_first_run: bool,
@@ -189,7 +189,33 @@ pub struct Interruption {
     pub resumes: bool,
 }
 
+/// When a flow's connection has ended. Its pipeline ends later, because it first waits for the sink.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ConnectionEnd {
+    /// The upstream closed the connection at this time.
+    Announced(Moment),
+    /// The connection failed without notice, and delivered its last data at this time.
+    Silent(Moment),
+}
+
+impl ConnectionEnd {
+    /// Returns the time from which records may be missing.
+    pub fn at(self) -> Moment {
+        let (ConnectionEnd::Announced(at) | ConnectionEnd::Silent(at)) = self;
+        at
+    }
+}
+
 impl Interruption {
+    /// Lets the interruption begin no later than the end of the connection.
+    pub fn backdate(&mut self, end: Option<ConnectionEnd>) {
+        match (end, &mut self.since) {
+            (Some(ConnectionEnd::Announced(at)), Some(since)) => *since = at.min(*since),
+            (Some(end), _) => _ = self.last_data.get_or_insert(end.at()),
+            (None, _) => (),
+        }
+    }
+
     /// Describes an interruption that this node has observed, or whose start is unknown.
     pub fn new(kind: GapKind, reason: &'static str, detail: impl Into<String>, since: Option<Moment>) -> Interruption {
         Interruption {

@@ -231,13 +231,13 @@ impl Pipelines {
     }
 
     fn ended(&self, flow: FlowId, token: Token, exit: Exit) {
-        let mut last_data = None;
+        let mut connection_end = None;
         {
             let mut table = self.table();
             if table.running.get(&flow).is_some_and(|r| r.token == token)
                 && let Some(running) = table.running.remove(&flow)
             {
-                last_data = running.gauge.take_last_data();
+                connection_end = running.gauge.connection_end.lock().take();
                 table.retire(&flow, &running, Some(&exit));
                 if let Some(labelled) = &self.metrics.labelled {
                     labelled.ended(self.control.now(), &flow);
@@ -273,7 +273,7 @@ impl Pipelines {
                 warn!(%flow, %token, %stored, "the sink holds a higher fencing token than the one issued to this node; not starting the flow")
             }
         }
-        drop(self.to_node.send(Input::Exited(flow, token, exit, last_data)));
+        drop(self.to_node.send(Input::Exited(flow, token, exit, connection_end)));
     }
 
     fn table(&self) -> parking_lot::MutexGuard<'_, Table> {

@@ -32,11 +32,13 @@ impl HangUps {
         self.0.range(time - SETTLE_MS..=time + MAX_TRANSIT_MS).next().is_some()
     }
 
-    /// Moves the start of a gap back to its hang-up. While the database is down, a gap starts too late.
+    /// Moves the start of a gap without a duration back to its hang-up. Such a gap is a reconnect between the entries of
+    /// a backlog, and has the time at which the writer reached it.
     pub(super) fn correct_start(&self, gap: &mut Gap) {
         let hang_up = self.0.range(gap.started_at - SETTLE_MS..=gap.started_at).next();
         if let Some(at) = hang_up
             && gap.reason == Code::SourceClosed.as_str()
+            && gap.ended_at == Some(gap.started_at)
         {
             gap.started_at = *at;
         }

@@ -137,7 +137,7 @@ impl Feed {
                     feeder.abandon_takeover();
                     feeder.report_earlier_backlogs(false, true, writer, parts);
                 }
-                self.reader.iter().flat_map(|reader| reader.last_data()).for_each(|at| parts.gauge.set_last_data(at));
+                self.reader.iter().for_each(|reader| reader.report_end(parts));
             }
         }
         self.reader.iter_mut().for_each(|reader| reader.set_refused(exit.is_refused_by_sink()));

@@ -27,6 +27,7 @@ use tenure_document::{
     flow::{Reason, guarantees::sends_position, spec::Sink},
     moment::Moment,
 };
+use tenure_flow_rules::gap::ConnectionEnd;
 use tenure_net::socket::FeedSocket;
 
 use self::{
@@ -303,6 +304,8 @@ impl Feed {
         }
         if !reason.is_announced {
             writer.note_last_data(parts);
+        } else if !self.is_response_complete() {
+            *parts.gauge.connection_end.lock() = Some(ConnectionEnd::Announced(parts.world.now()));
         }
         if Reopening::of(parts) != Reopening::BeforeCommit {
             return Err(reason);

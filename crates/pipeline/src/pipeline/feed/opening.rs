@@ -147,7 +147,7 @@ impl Feed {
         let damaged = || Reason::new(Code::SourceClosed, "the spool has lost records; requesting them again");
         let reader = self.reader.as_mut()?;
         let reason = reader.report_failure().or_else(|| (!is_intact).then(damaged))?;
-        reader.last_data().into_iter().for_each(|at| parts.gauge.set_last_data(at));
+        reader.report_end(parts);
         self.disconnect();
         Some(reason)
     }

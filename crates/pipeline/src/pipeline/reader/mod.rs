@@ -390,7 +390,7 @@ impl Reader {
         self.connection.attempts.begin(now);
         let first = self.open(source);
         if let Some(outage) = self.outage.take().filter(|outage| !outage.has_gap()) {
-            let lasted = now.since(outage.last_data.unwrap_or(outage.since));
+            let lasted = now.since(outage.end.at());
             let detail = format!("{}; reconnected after {:.1} s", outage.reason.detail, lasted.as_secs_f64());
             info!(flow = %self.spec.id, detail, "the feed has reconnected before its earlier records were stored");
             self.append(&FeedEntry::Interrupted(&detail));

@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use tenure_connector::source::Ending;
-use tenure_document::{
-    flow::{Reason, guarantees::sends_position, reason::Code},
-    moment::Moment,
-};
+use tenure_document::flow::{Reason, guarantees::sends_position, reason::Code};
 use tenure_flow_rules::{
     attempts::{Delivered, NextAttempt},
+    gap::ConnectionEnd,
     supervisor::INITIAL_BACKOFF,
 };
 
 use super::{Consumer, Reader, connection::Step};
-use crate::{entries::FeedEntry, pipeline::writer::Writer};
+use crate::{
+    entries::FeedEntry,
+    pipeline::{Parts, writer::Writer},
+};
 
 /// How long a reader gives a working writer to commit its records and report the end of the connection to the node.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,9 +34,7 @@ impl Seam {
 
 /// A time without a connection.
 pub(super) struct Outage {
-    pub(super) since: Moment,
-    /// When the last data arrived, if the upstream has stopped responding without notice.
-    pub(super) last_data: Option<Moment>,
+    pub(super) end: ConnectionEnd,
     pub(super) reason: Reason,
     pub(super) stage: OutageStage,
 }
@@ -93,9 +92,11 @@ impl Reader {
         self.outage.as_ref().filter(|outage| !(is_retrying && outage.has_gap())).map(|outage| &outage.reason)
     }
 
-    /// Returns when the last data arrived, if the upstream has since stopped responding without notice.
-    pub(in crate::pipeline) fn last_data(&self) -> Option<Moment> {
-        self.outage.as_ref()?.last_data
+    /// Tells the node when the connection has ended, unless the ledger has that already.
+    pub(in crate::pipeline) fn report_end(&self, parts: &Parts) {
+        if let Some(outage) = self.outage.as_ref().filter(|outage| outage.stage != OutageStage::Recorded) {
+            *parts.gauge.connection_end.lock() = Some(outage.end);
+        }
     }
 
     /// Leaves the next attempt to the node, which the pipeline is about to tell of the failure.
@@ -156,7 +157,7 @@ impl Reader {
         }
         // A window records its own interruptions, and the takeover has a gap for the rest of this outage.
         let stage = if self.arrived == 0 || self.is_warm() { OutageStage::Recorded } else { stage };
-        let last_data = (is_silent && stage != OutageStage::Recorded).then_some(self.last_frame);
-        self.outage = Some(Box::new(Outage { since: now, last_data, reason, stage }));
+        let end = if is_silent { ConnectionEnd::Silent(self.last_frame) } else { ConnectionEnd::Announced(now) };
+        self.outage = Some(Box::new(Outage { end, reason, stage }));
     }
 }

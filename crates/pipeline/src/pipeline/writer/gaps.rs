@@ -78,9 +78,9 @@ impl Writer {
         if let Some(ledger) = parts.sink.ledger() {
             let at = parts.world.unix_micros() / 1000 - now.since(self.since).as_millis() as i64;
             let before = Some(FenceBefore { token: parts.grant.token, seq: self.seq, at, position });
-            let last_data = parts.gauge.take_last_data();
-            let interruptions = vec![Interruption { last_data, ..Interruption::failure(reason, Some(now)) }];
-            ledger.record(&parts.grant, GapEvent::Claimed { before, interruptions });
+            let mut interruption = Interruption::failure(reason, Some(now));
+            interruption.backdate(parts.gauge.connection_end.lock().take());
+            ledger.record(&parts.grant, GapEvent::Claimed { before, interruptions: vec![interruption] });
         }
     }
 

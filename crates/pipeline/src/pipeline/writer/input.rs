@@ -14,7 +14,7 @@ use tenure_codec::{
 };
 use tenure_connector::source::SourceSecrets;
 use tenure_document::{flow::Spec, moment::Moment};
-use tenure_flow_rules::{backlog::DELAY_THRESHOLD, broker::BrokerLoss, supervisor::PageOutcome};
+use tenure_flow_rules::{backlog::DELAY_THRESHOLD, broker::BrokerLoss, gap::ConnectionEnd, supervisor::PageOutcome};
 
 use super::{FeedStage, Parts, Writer, intake::report_raw};
 use crate::{
@@ -316,6 +316,6 @@ impl Writer {
 
     /// Notes that the upstream has stopped responding, which it may have done right after its last activity.
     pub(in crate::pipeline) fn note_last_data(&self, parts: &Parts) {
-        parts.gauge.set_last_data(self.last_activity(parts.world.now()));
+        *parts.gauge.connection_end.lock() = Some(ConnectionEnd::Silent(self.last_activity(parts.world.now())));
     }
 }
