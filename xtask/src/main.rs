@@ -115,8 +115,8 @@ own client. They read these environment variables, and the header of each one in
   TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, snapshot, soak, edc,
                                brokers, instructions, database_faults)
   TENURE_BENCH_SHAPES          some of postgres,live,busy,wss,sqlite,mongodb,mysql (slow_feeds), postgres,mysql,store
-                               (snapshot), mysql,mariadb,s3 (sinks), fast,fast_live,slow,slow_live (instructions) or
-                               hang,failing_table (database_faults)
+                               (snapshot), mysql,mariadb,s3 (sinks), fast,fast_live,slow,slow_live,shard
+                               (instructions) or hang,failing_table (database_faults)
   TENURE_BENCH_PARTS           some of postgres,stdout,idle (brokers)
   TENURE_BENCH_SOURCES         some of mqtt,nats,kafka (brokers)
   TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)

@@ -55,7 +55,7 @@ const SHARD_FEEDS: usize = 300;
 /// Slow live feeds have no figure. Valgrind delays their writes until some records go through the spool, so their
 /// allocations differ by a third between runs.
 const RECORDED: [Option<[f64; 2]>; 5] =
-    [Some([4_872.0, 0.19]), Some([5_386.0, 0.21]), Some([30_630.0, 5.5]), None, None];
+    [Some([4_872.0, 0.19]), Some([5_386.0, 0.21]), Some([28_835.0, 4.5]), None, None];
 const UNITS: [&str; 2] = ["instructions", "allocations"];
 const MAX_GROWTH: f64 = 1.1;
 /// The counts of allocations that do not depend on the records differ by this much for each record.
